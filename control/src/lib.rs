@@ -6,7 +6,6 @@
 //! | [`cli`] | the argument grammar and one module per command; commands reach a running daemon only through its API |
 //! | [`run`] | `heddle run`: startup, the event loop and shutdown |
 //! | `failure` | the error type of commands, with the exit codes |
-//! | `released` | aliases for the Rust paths of the first release |
 //!
 //! The event loop, the API server and the Docker driver share the control thread, one
 //! current-thread tokio runtime. Workers, the host stack, DNS, key negotiation, the cluster,
@@ -18,6 +17,3 @@
 pub mod cli;
 mod failure;
 pub mod run;
-#[doc(hidden)]
-pub use crate::released::*;
-mod released;

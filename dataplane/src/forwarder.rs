@@ -83,12 +83,6 @@ impl Forwarder {
         [&self.left, &self.right].map(|side| side.claim.driven())
     }
 
-    /// The counters of each device.
-    pub fn tallies(&self) -> [Tally; 2] {
-        [&self.left, &self.right]
-            .map(|side| Tally { sent: side.counters.tx_packets.read(), lost: side.claim.lost() })
-    }
-
     /// Closes the sockets and detaches the XDP programs. Call it in the devices' namespace.
     pub fn close(self) -> Result<(), ForwarderError> {
         let Self { left, right, mut pool, .. } = self;

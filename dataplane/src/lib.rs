@@ -64,9 +64,4 @@ pub use ::wire::{ids, offload};
 /// Re-exports the wire formats, which appear in this crate's interface.
 pub mod wire {
     pub use ::wire::*;
-
-    pub use crate::released::wire::vlan;
 }
-#[doc(hidden)]
-pub use crate::released::*;
-mod released;

@@ -2,9 +2,7 @@
 
 use std::sync::LazyLock;
 
-use dataplane::aead::{
-    AuthError, Backend, BadKey, Cipher, ICV_LENGTH, Implementation, Key, UnknownCipher,
-};
+use dataplane::aead::{AuthError, BadKey, Cipher, ICV_LENGTH, Implementation, Key, UnknownCipher};
 use dataplane::alloc::{Counting, allocations, is_counting};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -243,25 +241,18 @@ fn cipher_names_round_trip() {
 #[test]
 fn key_is_thread_safe_and_redacted_in_debug_output() {
     fn assert_send_sync<T: Send + Sync>(_: &T) {}
-    let key = Key::by(Backend::AwsLc, Cipher::Aes128Gcm, &[0xab; 16], [0xcd; 4]).unwrap();
+    let key = Key::with(Implementation::AwsLc, Cipher::Aes128Gcm, &[0xab; 16], [0xcd; 4]).unwrap();
     assert_send_sync(&key);
-    assert_eq!(format!("{key:?}"), "Key { cipher: Aes128Gcm, backend: AwsLc, .. }");
-}
-
-#[cfg(target_arch = "x86_64")]
-#[test]
-#[expect(deprecated, reason = "released callers may still name it")]
-fn selecting_the_removed_backend_falls_back_to_aws_lc() {
-    assert_eq!(
-        Key::by(Backend::Vaes512, Cipher::Aes128Gcm, &[7; 16], [0; 4]).unwrap().backend(),
-        Backend::AwsLc
-    );
+    assert_eq!(format!("{key:?}"), "Key { cipher: Aes128Gcm, implementation: AwsLc, .. }");
 }
 
 #[test]
 fn new_keys_use_aws_lc_by_default() {
-    assert_eq!(Backend::chosen(), Backend::AwsLc);
-    assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), Backend::AwsLc);
+    assert_eq!(Implementation::chosen(), Implementation::AwsLc);
+    assert_eq!(
+        Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().implementation(),
+        Implementation::AwsLc
+    );
 }
 
 /// Decryption must not allocate when authentication fails, either.

@@ -26,11 +26,7 @@ pub mod lab;
 pub mod machine;
 pub mod pipeline;
 mod progress;
-mod released;
 pub mod rfc2544;
 pub mod search;
 pub mod spread;
 mod threads;
-
-#[doc(hidden)]
-pub use crate::released::peers;

@@ -241,7 +241,7 @@ struct Miss {
 fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
         cache.count_miss();
-        cache.snat_reads.clear();
+        cache.snat_reads.take();
     }
     state.connection_reads.take();
     state.flow_reads.take();

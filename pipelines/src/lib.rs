@@ -50,6 +50,3 @@ pub mod switch;
 pub mod tables;
 pub mod walk;
 pub mod worker;
-#[doc(hidden)]
-pub use crate::released::*;
-mod released;

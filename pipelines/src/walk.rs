@@ -29,9 +29,6 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
-#[doc(hidden)]
-pub use crate::released::process_ruled as walk;
-
 /// Runs the full pipeline for one packet and returns its verdict.
 #[inline(always)]
 pub fn process<T: Trace>(

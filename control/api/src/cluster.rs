@@ -8,9 +8,7 @@ use cluster::Role::Manager;
 use cluster::floating::{AddressRange, FloatingSettings};
 use cluster::ipam::allocator::Pool;
 use cluster::pki::token::BadToken;
-use cluster::state::catalog::{
-    CatalogChange, ClusterSettings, FLOATING_VERSION, SETTINGS_VERSION, SwarmObject,
-};
+use cluster::state::catalog::{CatalogChange, ClusterSettings, SwarmObject};
 use cluster::{AdminCommand, AdminReply, Backup, Error, MaintenanceError, NodeInfo};
 use config::Seed;
 use daemon::Daemon;
@@ -226,23 +224,16 @@ impl Api {
                 )));
             }
             settings.floating.clone_from(&ranges);
-            changes.push((FLOATING_VERSION, CatalogChange::SetFloatingRanges(ranges)));
+            changes.push(CatalogChange::SetFloatingRanges(ranges));
         }
         if let Some(managers_only) = change.managers_only {
             settings.general.managers_only = managers_only;
-            changes.push((SETTINGS_VERSION, CatalogChange::Configure(settings.general)));
+            changes.push(CatalogChange::Configure(settings.general));
         }
         if changes.is_empty() {
             return Err(ApiResponse::bad_request("expected `managers_only` or `floating`"));
         }
-        let members = self.daemon.borrow().cluster_view().members.clone();
-        for (version, change) in changes {
-            if let Some(old) = members.values().find(|member| member.version < version) {
-                return Err(ApiResponse::conflict(format!(
-                    "`{}` runs an older heddle, which does not support this setting: upgrade it first",
-                    old.name
-                )));
-            }
+        for change in changes {
             self.grant_or_error(change.to_request()).await?;
         }
         // The change is committed, so a timeout is not an error.

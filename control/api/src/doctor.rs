@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 
+use base::state_files::CLOSED_NETWORKS;
 use cluster::Liveness;
+use cluster::state::version::outdated_members;
 use config::Configuration;
 use daemon::Daemon;
 use doctor::Purpose;
@@ -18,7 +20,6 @@ use crate::{port_checks, show};
 
 /// The body of the response to `GET /v1/doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct DoctorInput {
     /// What heddle needs from its host.
     #[serde(flatten)]
@@ -115,7 +116,40 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let invalid = daemon.invalid_objects().into_iter();
     let invalid =
         invalid.map(|object| Check::new(object.kind, object.name).fail(object.problem, object.fix));
-    port_checks::all(daemon.switch()).chain(invalid).chain(warnings).collect()
+    port_checks::all(daemon.switch())
+        .chain(invalid)
+        .chain(upgrade_checks(daemon))
+        .chain(warnings)
+        .collect()
+}
+
+/// What a start from the state of a much earlier version leaves for the user to do.
+fn upgrade_checks(daemon: &Daemon) -> impl Iterator<Item = Check> {
+    let networks = daemon.switch().inventory.objects().networks.values();
+    let closed = networks.filter(|network| network.is_closed).map(|network| {
+        let file = daemon.configuration().host.state.join(CLOSED_NETWORKS.name);
+        let outside = &daemon.configuration().outside;
+        let device = outside.host_tap_name(&network.spec.name);
+        Check::new("network", &network.spec.name).fail(
+            format!(
+                "it has no egress and no published ports, because rules for {} do not match its \
+                 new device {device}",
+                outside.device
+            ),
+            format!(
+                "adapt the host's firewall as docs/reference/upgrading.md says, then delete {} and \
+                 run `heddle reload`",
+                file.display()
+            ),
+        )
+    });
+    let outdated = outdated_members(&daemon.cluster_view().members).into_iter().map(|name| {
+        Check::new("member", name).fail(
+            "it holds the cluster at a protocol version before that of heddle 0.6.0",
+            "start this version on that host, or remove it with `heddle cluster rm`",
+        )
+    });
+    closed.chain(outdated)
 }
 
 pub(crate) fn daemon_setup(daemon: &Daemon) -> Setup {

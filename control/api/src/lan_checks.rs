@@ -103,7 +103,7 @@ fn unreachable_backend(model: &Model, service: &Service) -> Option<Check> {
     let is_on_bridge = model.networks.get(&service.spec.network)?.spec.bridge().is_some();
     let mut backends = service.spec.backends.iter().filter(|it| it.state != State::Down);
     backends.find_map(|backend| {
-        let (cause, fix) = match model.external_path(service, &backend.place)? {
+        let (cause, fix) = match model.external_path(service, &backend.target)? {
             Err(cause) if model.awaits_own_address(service, &cause) => return None,
             Err(cause) => (cause.to_string(), "correct the backend or its network"),
             Ok(_) if is_on_bridge && service.spec.is_published() => (
@@ -116,11 +116,11 @@ fn unreachable_backend(model: &Model, service: &Service) -> Option<Check> {
                 "check that machine and its link",
             ),
         };
-        let fix = other_network_of(model, service, &backend.place)
+        let fix = other_network_of(model, service, &backend.target)
             .map_or(fix.to_owned(), |other| {
                 format!("add `backend_network = \"{}\"` to the service", other.spec.name)
             });
-        Some(Check::new("service", name).warn(format!("backend {}: {cause}", backend.place), fix))
+        Some(Check::new("service", name).warn(format!("backend {}: {cause}", backend.target), fix))
     })
 }
 

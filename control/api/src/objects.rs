@@ -108,12 +108,6 @@ impl Api {
         await_change(graceful::reload(&self.daemon)).await.map(ApiResponse::ok)
     }
 
-    pub(crate) fn migrate_networks(&self) -> Reply {
-        let result = self.daemon.borrow_mut().migrate_networks()?;
-        let to_response = |error| ApiResponse::internal(format!("cannot write host.json: {error}"));
-        result.map(ApiResponse::ok).map_err(to_response)
-    }
-
     async fn wait_for_service_removals(&self) {
         wait_while(PROPAGATION_TIMEOUT, || self.daemon.borrow().next_service_removal().is_some())
             .await;

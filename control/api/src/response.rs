@@ -163,7 +163,9 @@ impl From<Error> for ApiResponse {
             | Error::InUse { .. }
             | Error::Keys(_)
             | Error::Plan(_) => (StatusCode::CONFLICT, &[][..]),
-            Error::Store(_)
+            Error::State(_)
+            | Error::SharedLink(_)
+            | Error::Store(_)
             | Error::Switch(_)
             | Error::Identity(_)
             | Error::Agreement(_)

@@ -51,7 +51,6 @@ enum Target<'a> {
     UnenforcedRules,
     Status,
     Reload,
-    MigrateNetworks,
     Stop,
     Upgrade,
     Trace,
@@ -148,7 +147,6 @@ impl Api {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().peer_paths())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
-            (&Method::POST, Target::MigrateNetworks) => self.migrate_networks(),
             (&Method::POST, Target::Stop) => stop_daemon(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),
@@ -221,7 +219,6 @@ impl<'a> Target<'a> {
             ("unenforced-rules", _) => Self::UnenforcedRules,
             ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
-            ("migrate-networks", _) => Self::MigrateNetworks,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,
             ("trace", _) => Self::Trace,

@@ -21,7 +21,6 @@ use crate::{dhcp_checks, lan_checks, names, port_checks, show};
 
 /// The body of `/v1/status`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Status {
     /// This host's name.
     pub host: String,
@@ -55,7 +54,6 @@ pub struct Status {
 
 /// One floating address.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct FloatingStatus {
     /// The address.
     pub address: std::net::IpAddr,
@@ -67,7 +65,6 @@ pub struct FloatingStatus {
 
 /// One port that is a card of the host.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct CardStatus {
     /// The port's name.
     pub name: String,
@@ -79,7 +76,6 @@ pub struct CardStatus {
 
 /// One endpoint.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ContainerStatus {
     /// Its container's name, or else its own.
     pub name: String,
@@ -103,7 +99,6 @@ pub struct ContainerStatus {
 
 /// One service.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ServiceStatus {
     /// Its name.
     pub name: String,

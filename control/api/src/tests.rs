@@ -303,7 +303,6 @@ fn each_route_requires_its_minimum_role() {
         (Method::DELETE, "endpoints/web-1", Role::Admin),
         (Method::POST, "cluster/token", Role::Admin),
         (Method::POST, "reload", Role::Admin),
-        (Method::POST, "migrate-networks", Role::Admin),
         (Method::GET, "secrets", Role::Root),
         (Method::POST, "cluster/backup", Role::Root),
         (Method::POST, "cluster/recover", Role::Root),

@@ -92,18 +92,3 @@ pub fn create_output(path: &Path) -> io::Result<File> {
     }
     Ok(file)
 }
-
-/// Reads a state file without which heddle can run. Invalid content is logged.
-pub fn load_json<T: serde::de::DeserializeOwned>(directory: &Path, name: &str) -> Option<T> {
-    serde_json::from_slice(&std::fs::read(directory.join(name)).ok()?)
-        .inspect_err(|error| tracing::warn!(%error, "cannot read {name}"))
-        .ok()
-}
-
-/// Writes a file for [`load_json`] with [`write_private`]. A failure is logged.
-pub fn store_json(directory: &Path, name: &str, value: &impl serde::Serialize) {
-    let text = serde_json::to_string(value).map_err(io::Error::from);
-    if let Err(error) = text.and_then(|text| write_private(directory, name, &text)) {
-        tracing::warn!(%error, "cannot write {name}");
-    }
-}

@@ -57,7 +57,6 @@ impl Listener {
 
 /// An open TCP connection. IPv4-mapped addresses are given as IPv4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TcpConnection {
     /// The end that opened the connection.
     pub client: SocketAddr,

@@ -18,6 +18,7 @@ pub mod privileges;
 pub mod random;
 pub mod secret_string;
 pub mod service_thread;
+pub mod state_files;
 pub mod systemd;
 pub mod tls;
 pub mod unix_socket;

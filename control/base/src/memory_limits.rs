@@ -10,7 +10,6 @@ const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 
 /// A limit on memory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limit {
     /// The whole size.
     pub total: u64,

@@ -157,7 +157,6 @@ pub struct EndpointSpec<'a> {
 
 /// An endpoint after a change, and what has not taken effect.
 #[derive(Debug, Deserialize)]
-#[non_exhaustive]
 pub struct EndpointStatus {
     /// Why its device is not open.
     pub waiting: Option<String>,
@@ -231,7 +230,6 @@ pub struct Endpoint {
 /// The settings of an endpoint, as far as they locate its device.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EndpointDetails {
     /// The name of the endpoint's network.
     pub network: String,
@@ -246,7 +244,6 @@ pub struct EndpointDetails {
 
 /// A change of an endpoint. What is empty stays as it is.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct EndpointPatch {
     /// The MAC address.
     #[serde(skip_serializing_if = "Option::is_none")]

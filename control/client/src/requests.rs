@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -33,13 +33,10 @@ impl AsyncClient {
     }
 
     /// Fails if a new endpoint would get no address in a network. It succeeds for a network that
-    /// does not exist, and with a daemon before version 0.4.0.
+    /// does not exist.
     pub async fn check_addresses(&self, network: &str) -> Result<(), Error> {
         let path = format!("/v1/networks/{network}/check-addresses");
-        match self.call(Method::POST, &path, None).await {
-            Err(Error::Rejected { status: StatusCode::METHOD_NOT_ALLOWED, .. }) => Ok(()),
-            result => none_if_not_found(result).map(drop),
-        }
+        none_if_not_found(self.call(Method::POST, &path, None).await).map(drop)
     }
 
     /// Creates a network from the settings of a `[[network]]` configuration table.
@@ -131,16 +128,6 @@ impl AsyncClient {
         self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await
     }
 
-    /// Creates an endpoint. The inner `Err` means that the endpoint exists but its device could not
-    /// be opened, and gives the reason.
-    pub async fn create_and_open_endpoint(
-        &self,
-        spec: &EndpointSpec<'_>,
-    ) -> Result<Result<Endpoint, String>, Error> {
-        let status = self.create_endpoint_with(spec, &Keys::new()).await?;
-        Ok(status.waiting.map_or(Ok(status.endpoint), Err))
-    }
-
     /// Creates an endpoint that has further keys of `[[port]]`.
     pub async fn create_endpoint_with(
         &self,
@@ -165,12 +152,6 @@ impl AsyncClient {
         self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), Some(patch)).await
     }
 
-    /// Records the network namespace of an endpoint's device.
-    pub async fn set_endpoint_netns(&self, name: &str, netns: &str) -> Result<Endpoint, Error> {
-        let patch = Some(json!({ "netns": netns }));
-        self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), patch).await
-    }
-
     /// Replaces the addresses of an endpoint.
     pub async fn set_endpoint_addresses(
         &self,
@@ -188,20 +169,7 @@ impl AsyncClient {
 
     /// Lists the names of the services.
     pub async fn service_names(&self) -> Result<BTreeSet<String>, Error> {
-        #[derive(Deserialize)]
-        struct List {
-            services: Vec<Listener>,
-        }
-        #[derive(Deserialize)]
-        struct Listener {
-            service: String,
-        }
-        if let Some(names) = self.get_optional("/v1/service-names").await? {
-            return Ok(names);
-        }
-        // An older daemon can only list each listener in full.
-        let response: List = self.request(Method::GET, "/v1/services", None).await?;
-        Ok(response.services.into_iter().map(|listener| listener.service).collect())
+        self.request(Method::GET, "/v1/service-names", None).await
     }
 
     /// Looks up a service.

@@ -97,7 +97,6 @@ impl ServiceKeys {
 
 /// The flags of a service that [`ServiceKeys`] lacks, and that labels can set too.
 #[derive(Debug, Default, Args)]
-#[non_exhaustive]
 pub struct FloatingKeys {
     /// An address on the hosts' LAN that one host holds, and at which the published ports answer;
     /// repeatable. See `heddle cluster settings --floating`.

@@ -124,7 +124,7 @@ pub fn serve(script: &str) {
             records.apply_encoded(&item.key(), item.vni(), Some(&text));
             assert_eq!(records.changes(&Records::default()).count(), 1);
             if let Item::Service(service) = item {
-                let _ = config::Service::from_other(service.body);
+                let _ = config::ServiceConfig::from_other(service.body);
             }
         }
         round_trip::<AppendEntriesRequest<RaftTypes>>(line);

@@ -8,7 +8,6 @@ use crate::document::keywords;
 
 /// The device through which a port sends and receives frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PortDevice {
     /// A TAP device that heddle creates and moves into a namespace.
     Tap {
@@ -47,7 +46,6 @@ pub enum PortDevice {
     },
     /// A TAP device that heddle creates in its own namespace, by which the host is a member of the
     /// network.
-    #[non_exhaustive]
     Host {
         /// The device's name.
         name: String,
@@ -62,7 +60,6 @@ pub enum PortDevice {
 
 /// The socket of a vhost-user port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VhostUser {
     /// heddle's role.
     pub role: VhostUserRole,
@@ -72,7 +69,6 @@ pub struct VhostUser {
 
 /// Which side of a vhost-user socket heddle is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VhostUserRole {
     /// heddle listens.
     Server,

@@ -37,7 +37,6 @@ const MAX_READ_ATTEMPTS: usize = 8;
 
 /// A validated configuration: every reference resolves and every default is filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Configuration {
     /// Process-wide settings.
     pub host: HostConfig,
@@ -317,23 +316,15 @@ pub(crate) fn read_config(root: &Node, problems: &mut Vec<Problem>) -> Configura
     }
     // The order matters: each kind of object may refer to the kinds read before it. Services
     // precede ports, which must not use VIPs.
-    config.peers =
-        reader.read_all(RootKeys::peer, PeerConfig::read, ObjectValidator::add_peer_config);
+    config.peers = reader.read_all(RootKeys::peer, PeerConfig::read, ObjectValidator::add_peer);
     reader.table_names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);
-    config.networks = reader.read_all(
-        RootKeys::network,
-        NetworkConfig::read,
-        ObjectValidator::add_network_config,
-    );
+    config.networks =
+        reader.read_all(RootKeys::network, NetworkConfig::read, ObjectValidator::add_network);
     reader.table_names(RootKeys::network).for_each(|name| reader.validator.declare_network(name));
-    config.services = reader.read_all(
-        RootKeys::service,
-        ServiceConfig::read,
-        ObjectValidator::add_service_config,
-    );
-    config.ports =
-        reader.read_all(RootKeys::port, PortConfig::read, ObjectValidator::add_port_config);
+    config.services =
+        reader.read_all(RootKeys::service, ServiceConfig::read, ObjectValidator::add_service);
+    config.ports = reader.read_all(RootKeys::port, PortConfig::read, ObjectValidator::add_port);
     config.remotes = reader.read_all(RootKeys::remote, Remote::read, ObjectValidator::add_remote);
     config
 }

@@ -11,7 +11,7 @@ use crate::port::keys::POLICY_KEYS;
 use crate::port::selectors::ApiKeys;
 use crate::{
     Container, ENDPOINT, NETWORK, NetworkConfig, PEER, PeerConfig, PortConfig, Problem, REMOTE,
-    Remote, SERVICE, Schema, Service, ServiceConfig,
+    Remote, SERVICE, Schema, ServiceConfig,
 };
 
 impl NetworkConfig {
@@ -68,7 +68,7 @@ impl ServiceConfig {
         let host = json.as_object_mut().and_then(|keys| keys.remove("host"));
         let host = host.and_then(|host| host.as_str().map(str::to_owned));
         let mut config = Self::from_json(json)?;
-        config.spec_mut().host = host;
+        config.host = host;
         Ok(config)
     }
 
@@ -76,23 +76,6 @@ impl ServiceConfig {
     pub fn from_other(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         SERVICE.remove_unknown_keys(&mut json);
         Self::from_json(json)
-    }
-}
-
-impl Service {
-    /// The part of [`ServiceConfig::from_json`] that this type can hold.
-    pub fn from_json(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        ServiceConfig::from_json(json).map(|config| Arc::unwrap_or_clone(config.spec))
-    }
-
-    /// The part of [`ServiceConfig::from_stored`] that this type can hold.
-    pub fn from_stored(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        ServiceConfig::from_stored(json).map(|config| Arc::unwrap_or_clone(config.spec))
-    }
-
-    /// The part of [`ServiceConfig::from_other`] that this type can hold.
-    pub fn from_other(json: serde_json::Value) -> Result<Self, Vec<Problem>> {
-        ServiceConfig::from_other(json).map(|config| Arc::unwrap_or_clone(config.spec))
     }
 }
 

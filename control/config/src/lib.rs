@@ -19,7 +19,6 @@
 //! | [`flaw`] | settings that parse, and cannot be enforced as they are written |
 //! | `file`, `json`, `mistakes` | the entry points: [`Configuration::load`] and each `from_json` |
 //! | `reference` | the JSON schema and the man page |
-//! | `released` | the types of earlier releases, and their conversions |
 //!
 //! # Keys
 //!
@@ -30,11 +29,6 @@
 //!
 //! Serde's derives are not used for this: `Deserialize` stops at the first error and has no
 //! positions, and keys don't match fields (one list of subnets is four keys).
-//!
-//! Other programs are meant to read configurations with [`Configuration`]. It holds a
-//! [`HostConfig`], [`NetworkConfig`]s, [`PortConfig`]s, [`PeerConfig`]s and [`ServiceConfig`]s, which
-//! have every key. [`Config`], [`Host`], [`Network`], [`Port`], [`Peer`] and [`Service`] are released
-//! types that cannot gain a field.
 #![forbid(unsafe_code)]
 
 pub mod container;
@@ -50,7 +44,6 @@ mod network;
 pub mod policy;
 mod port;
 mod reference;
-mod released;
 mod schema;
 pub mod service;
 #[cfg(test)]
@@ -79,7 +72,6 @@ pub use network::parent::{LOCAL_VLANS, Lan, Parent, ParentKind, Trunk};
 pub use network::routing::GatewayMode;
 pub use network::subnet::{Family, Subnet};
 pub use network::{Driver, MIN_IPV6_MTU, NetworkConfig, OUTSIDE, Reserved};
-pub use policy::released::{BadRule, Rule, RuleTarget};
 pub use port::container::{Container, ContainerNames};
 pub use port::dscp::Dscp;
 pub use port::guest::Mobility;
@@ -90,21 +82,11 @@ pub use port::remote::{REMOTE, Remote};
 pub use port::selectors::{ENDPOINT, Selectors};
 pub use port::{Address, BadAddress, PortConfig};
 pub use reference::{json_schema, manual_page};
-pub use released::device::Device;
-#[doc(hidden)]
-pub use released::file::Routings;
-pub use released::file::{Config, ConfigFile};
-pub use released::host::Host;
-pub use released::network::{Network, default_mac, gateway_mac, mac_seed};
-pub use released::peer::Peer;
-pub use released::port::{Access, Guest, Port};
-pub use released::routing::{NetworkDefinition, Routing};
-pub use released::validator::Step;
 pub use schema::Schema;
-pub use service::balancing::{Affinity, Balance, BalancingPolicy, Idle};
+pub use service::ServiceConfig;
+pub use service::balancing::{Affinity, BalancingPolicy, Idle};
 pub use service::health::{Check, Health};
 pub use service::keys::SERVICE;
-pub use service::{Service, ServiceConfig};
 pub use underlay::encryption::{Encryption, KEY_EXCHANGE_PORT, KeyPolicy};
 pub use underlay::peer::{BadFingerprint, Fingerprint, PEER, PeerAddress, PeerConfig};
 pub use underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};

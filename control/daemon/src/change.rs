@@ -276,7 +276,7 @@ impl Kind {
             Self::Network => NetworkConfig::from_json(body).map(drop),
             Self::Endpoint => PortConfig::from_json(body).map(drop),
             Self::Remote => config::Remote::from_json(body).map(drop),
-            Self::Service => config::Service::from_json(body).map(drop),
+            Self::Service => config::ServiceConfig::from_json(body).map(drop),
         };
         validation.map_err(|problems| Error::Invalid { kind: self, problems })?;
         for problem in schema.unknown_keys(request) {

@@ -274,7 +274,7 @@ impl ClusterSync {
                 tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
                 if !was_dead {
                     self.state.hosts.begin_grace(host, GraceReason::Dead);
-                    self.state.hosts.data_paths.watch(&self.state.shared.view, host);
+                    self.state.hosts.data_paths.watch(host);
                     self.state.should_retry_rejected = true;
                 }
             }

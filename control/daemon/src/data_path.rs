@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use base::files::write_private;
+use base::state_files::SWARM_DATA_PATH;
 use config::{Configuration, HostConfig, Underlay};
 use switch::underlay_choice::{self, DataPath};
 
 /// The files in the state directory. They let the underlay start on the right device before Docker
 /// Engine runs.
 const NAT_ADDRESS_FILE: &str = "swarm-address";
-const DATA_PATH_FILE: &str = "swarm-data-path-1.json";
 
 pub(crate) struct SwarmAddresses {
     /// The address that the swarm advertises for this host, if it is behind NAT.
@@ -26,7 +26,6 @@ pub(crate) struct SwarmAddresses {
 
 /// Lines of `[underlay]` that keep overlay traffic off the swarm's data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UnderlayOverride {
     /// What differs.
     pub problem: String,
@@ -41,7 +40,7 @@ impl SwarmAddresses {
         let read = |name| fs::read_to_string(host.state.join(name)).ok();
         Self {
             nat_address: read(NAT_ADDRESS_FILE).and_then(|text| text.parse().ok()),
-            data_path: read(DATA_PATH_FILE).and_then(|text| serde_json::from_str(&text).ok()),
+            data_path: SWARM_DATA_PATH.load(&host.state).flatten(),
             is_enabled: host.swarm_setup,
             directory: host.state.clone(),
         }
@@ -63,7 +62,10 @@ impl SwarmAddresses {
         let locate = |address| DataPath::locate(address, bound, self.data_path.as_ref());
         let data_path = address.and_then(locate);
         if data_path != self.data_path {
-            self.store(DATA_PATH_FILE, data_path.as_ref().map(serde_json::to_string).transpose()?)?;
+            self.store(
+                SWARM_DATA_PATH.name,
+                data_path.as_ref().map(serde_json::to_string).transpose()?,
+            )?;
             self.data_path = data_path;
         }
         Ok(())

@@ -59,8 +59,7 @@ pub enum Error {
     OwnedByHost { service: String, host: String },
     #[error(
         "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
-         cannot be modified, and its other keys only when all hosts have protocol version 2, 3 \
-         for the keys that are new in heddle 0.4.0, or 4 for the forms of rules that are new in 0.5.0"
+         cannot be modified"
     )]
     SharedNetwork(String),
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]
@@ -70,6 +69,13 @@ pub enum Error {
     /// IDs or addresses cannot be allocated.
     #[error("{}", join_errors(.0))]
     Plan(Vec<PlanError>),
+    #[error(transparent)]
+    State(#[from] base::state_files::Unreadable),
+    #[error(
+        "the networks {0} are still on the device `heddle-out`: run `heddle migrate-networks` of \
+         version 0.6.0 first"
+    )]
+    SharedLink(String),
     #[error(transparent)]
     Store(#[from] store::Error),
     #[error(transparent)]

@@ -50,13 +50,17 @@ pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
 
 /// The service as `patch` would leave it, if that removes a port or address; `None` if it does not,
 /// or the update will be refused.
-fn service_with_fewer_ports(daemon: &Daemon, name: &str, patch: &Value) -> Option<config::Service> {
+fn service_with_fewer_ports(
+    daemon: &Daemon,
+    name: &str,
+    patch: &Value,
+) -> Option<config::ServiceConfig> {
     ["ports", "vip", "mode"].into_iter().find_map(|key| patch.get(key))?;
     let Daemon { local, cluster, .. } = daemon;
     let mut body = daemon.editable_body(Kind::Service, name).ok()?.clone();
     Kind::Service.apply_patch(&mut body, patch.clone()).ok()?;
     cluster.shared().allocate_vip(local, &mut body).ok()?;
-    let new_spec = config::Service::from_json(body.clone()).ok();
+    let new_spec = config::ServiceConfig::from_json(body.clone()).ok();
     let new_spec = new_spec.filter(|next| local.switch.loses_ports(next))?;
     let object = Stored::Service(body);
     check_ports(local.model(), &object).ok()?;

@@ -56,11 +56,10 @@ pub struct HandoffState {
     pub(crate) remote_records: Vec<HandoffRecords>,
     /// The applied remote services, with the keys of `[[service]]`.
     pub(crate) services: Vec<Value>,
-    /// Whether the old process will send a commit message, and then wait until the new process has
-    /// adopted the offloaded flows.
+    /// Always true since version 0.3.0: the old process sends a commit message, and then waits until
+    /// the new process has adopted the offloaded flows.
     pub(crate) sends_commit: bool,
-    /// Whether the old process keeps the gossip port until it sends the commit message. Released
-    /// versions close it first.
+    /// Always true since version 0.4.0: the old process keeps the gossip port until that message.
     pub(crate) keeps_gossip: bool,
 }
 

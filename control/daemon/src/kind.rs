@@ -244,9 +244,8 @@ pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
         PlanError::RemoteAddress { remote, .. } => match object {
             Stored::Remote(body) => config::Remote::from_json(body.clone())
                 .is_ok_and(|spec| spec.to_string() == *remote),
-            Stored::Service(body) => {
-                config::Service::from_stored(body.clone()).is_ok_and(|spec| spec.title() == *remote)
-            }
+            Stored::Service(body) => config::ServiceConfig::from_stored(body.clone())
+                .is_ok_and(|spec| spec.title() == *remote),
             _ => false,
         },
         PlanError::NoUnderlayAddress { .. } => false,

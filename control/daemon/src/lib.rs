@@ -49,17 +49,16 @@ pub mod hot_restart;
 mod keys;
 mod kind;
 mod merge_patch;
-mod migration;
 mod names;
 mod path_probes;
 mod peer_names;
 pub mod plugin_data;
 mod port_conflicts;
 mod reconcile;
-mod released;
 pub mod reload;
 mod shutdown;
 mod start;
+mod stored;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -75,7 +74,6 @@ pub use error::Error;
 pub use failover::FailoverProblem;
 pub use floating::FloatingReport;
 pub use kind::Kind;
-pub use migration::Migrated;
 pub use reload::Reloaded;
 pub use shutdown::{ShutdownMode, ShutdownSignal};
 

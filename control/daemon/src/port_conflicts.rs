@@ -24,7 +24,7 @@ const PODMAN_PROGRAMS: [&str; 2] = ["podman", "conmon"];
 /// Refuses a service with a published port that a program of this host uses.
 pub(crate) fn check_ports(model: &Model, object: &Stored) -> Result<(), Error> {
     let Stored::Service(body) = object else { return Ok(()) };
-    let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
+    let Ok(service) = config::ServiceConfig::from_json(body.clone()) else { return Ok(()) };
     let services = &model.services;
     let old_ports = services.get(&service.name).map_or(&[][..], |old| &old.ports);
     let is_new = |port: &&Listener| {

@@ -13,11 +13,12 @@ pub(crate) mod records;
 mod restore;
 mod underlay;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::rc::Rc;
 use std::time::Instant;
 
 use base::cow_map::Map;
+use base::state_files::CLOSED_NETWORKS;
 use config::{Configuration, Fingerprint, HostConfig, ObjectValidator};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -86,7 +87,8 @@ pub(crate) struct LocalState {
     pub(crate) peer_names: PeerNames,
     plugin_data: PluginData,
     pub(crate) shutdown: Rc<ShutdownSignal>,
-    pub(crate) released: crate::released::Views,
+    /// The networks that wait for the user to check the host's firewall.
+    closed_networks: BTreeSet<String>,
 }
 
 impl LocalState {
@@ -163,7 +165,7 @@ impl LocalState {
         StaticSa::load_all(file, self.switch.cores().len()).ok()?;
         let next_inventory = self.plan_all(cluster, file, objects.values()).ok()?.plan.next;
         let closed_specs = self.model().services.keys().filter_map(|name| {
-            let spec = next_inventory.objects().services.get(name).map(|service| &**service.spec);
+            let spec = next_inventory.objects().services.get(name).map(|service| &*service.spec);
             spec.is_none_or(|spec| self.switch.loses_ports(spec))
                 .then(|| (name.clone(), spec.cloned()))
         });
@@ -179,6 +181,7 @@ impl LocalState {
         objects: ObjectMap,
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
         let static_sas = StaticSa::load_all(&file, self.switch.cores().len())?;
+        self.closed_networks = CLOSED_NETWORKS.load(&self.host.state)?.unwrap_or_default();
         let full_plan = self.plan_all(cluster, &file, objects.values())?;
         let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
@@ -193,7 +196,6 @@ impl LocalState {
         self.exit_on_error(result)?;
         self.file = file;
         self.prune_backend_states();
-        self.released.config.take();
         self.objects = objects;
         self.validator = full_plan.validator;
         self.skipped_objects = full_plan.skipped;

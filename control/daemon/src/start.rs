@@ -82,13 +82,14 @@ impl Daemon {
         }
         let mut stored = store.load()?;
         let plane = inherited.plane.map(|plane| (plane, files));
-        if plane.is_some() {
+        let is_cold_start = plane.is_none();
+        if !is_cold_start {
             store.hold();
         }
+        crate::stored::migrate(&config, &stored, is_cold_start)?;
         let mut switch = Switch::launch(&config, plane).map_err(Error::Switch)?;
         switch.close_gate();
         let workers = switch.cores().len();
-        let is_cold_start = !switch.plane.is_taking_over();
         switch.manual = StaticSa::load_all(&config, workers)?;
         crate::reload::apply_host_keys(&mut switch, &config.host).map_err(Error::Switch)?;
         if config.host.docker.is_some() && config.host.swarm.is_some() {
@@ -114,7 +115,7 @@ impl Daemon {
             keys.negotiate_early();
         }
         let mut cluster =
-            ClusterSync::start(identity, &config.host, inherited.view, inherited.keeps_gossip)?;
+            ClusterSync::start(identity, &config.host, inherited.view, !is_cold_start)?;
         // Removing leftover TAPs is safe: their alias names this state directory, which the open
         // store locks against other daemons.
         if is_cold_start && let Err(error) = remove_strays(switch.instance()) {
@@ -142,7 +143,7 @@ impl Daemon {
             local,
             cluster,
             guests: Default::default(),
-            failover: crate::failover::Failover::restore(&state_dir),
+            failover: crate::failover::Failover::restore(&state_dir)?,
             floating: crate::floating::Floating::restore(&state_dir),
             path_probes,
             logged_override: None,

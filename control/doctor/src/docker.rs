@@ -20,7 +20,6 @@ const SWARM_PLUGIN: &str = "heddle:swarm";
     Debug, Clone, Default, PartialEq, Eq, serde::Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PluginSetup {
     /// The first attempt has not ended.
     Running,

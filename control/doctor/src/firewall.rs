@@ -4,13 +4,11 @@
 use std::fs;
 
 use config::Outside;
-use hostnet::firewall::{
-    self, Blocker, Forwarding, Outcome, Report, SharedLinkRule, Traffic, Version,
-};
+use hostnet::firewall::{self, Blocker, Forwarding, Outcome, Report, Traffic, Version};
 use ipnet::IpNet;
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::{Check, Daemon, Network, Port, Purpose, Setup};
+use crate::{Check, Daemon, Port, Purpose, Setup};
 
 /// The maximum number of peer addresses against which the firewall's input chains are evaluated.
 /// Path probes still cover all peers.
@@ -33,7 +31,6 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let name_check = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
     let name_check = name_check
         .map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
-    let link_checks = check_shared_host_device(setup, daemon, &outside);
     let firewall_names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
     let rules_check = match firewall_names.is_empty() {
         true => {
@@ -41,8 +38,7 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         }
         false => rules_check.ok(format!("read those of {}", firewall_names.join(", "))),
     };
-    let mut checks: Vec<_> =
-        [rules_check].into_iter().chain(name_check).chain(link_checks).collect();
+    let mut checks: Vec<_> = [rules_check].into_iter().chain(name_check).collect();
     if firewall_names.is_empty() {
         return checks;
     }
@@ -96,48 +92,6 @@ fn host_device_for(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: Ip
         None if setup.is_assumed => outside.host_tap_name("web"),
         None => outside.device.clone(),
     }
-}
-
-/// Warns of firewall rules that match the shared link (the one TAP that older versions used for all
-/// networks), and of networks still on it.
-fn check_shared_host_device(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
-    let uses_shared_link = |network: &&Network| {
-        let mut subnets = network.subnets.iter();
-        subnets.any(|subnet| host_device_for(setup, daemon, outside, *subnet) == outside.device)
-    };
-    let network_names: Vec<_> =
-        setup.routed_networks().filter(uses_shared_link).map(|network| &*network.name).collect();
-    let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
-    let rules = rules.into_iter().flatten().filter(|_| setup.routed_networks().next().is_some());
-    let new_check = || Check::new("firewall", &outside.device);
-    let to_warning = |rule: SharedLinkRule| {
-        let detail =
-            format!("{}, and so misses networks with a device of their own", rule.description());
-        new_check().warn(detail, rule.advice())
-    };
-    let mut checks: Vec<_> = rules.map(to_warning).collect();
-    if !network_names.is_empty() {
-        let detail = format!(
-            "rules by container address or port do not match the published ports of {}, which an upgrade has left on \
-             this device",
-            network_names.join(", ")
-        );
-        checks.push(new_check().warn(detail, migration_advice(outside)));
-    }
-    checks
-}
-
-/// Lists what stops matching, or starts to match, when the networks leave the shared link.
-fn migration_advice(outside: &Outside) -> String {
-    let device = &outside.device;
-    let prefix = outside.device_prefix();
-    format!(
-        "check these, then run `heddle migrate-networks`: (1) repeat for {prefix}* every rule, set, `ip rule`, tc filter and \
-         firewalld zone that names {device}, ahead of any accept rule; (2) rules with a wildcard such as br-+ will match {prefix}*; \
-         (3) rules will see a published port's container address and port, so match the host port by --ctorigdstport; \
-         (4) this host and its other networks will reach a published port from the gateway's address, which an ACL that allows \
-         the subnet admits"
-    )
 }
 
 /// Warns if a firewall rule blocks a published port that heddle's userspace proxy serves. For a

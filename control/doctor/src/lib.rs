@@ -28,7 +28,6 @@ mod node;
 mod peers;
 mod ports;
 mod probes;
-mod released;
 mod report;
 mod resolvers;
 mod setup;
@@ -47,9 +46,6 @@ pub use docker_networks::check_docker_networks;
 pub use host::check_devices;
 pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
-#[doc(hidden)]
-#[expect(deprecated, reason = "they are released under these paths")]
-pub use released::{assumed_config, plan, plan_file};
 pub use report::{Check, Report, Status};
 pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_configuration, plan_first_start};
 pub use spoofing::SpoofingEndpoint;

@@ -19,7 +19,6 @@ const LOW_THRESHOLD_MIB: u64 = 64;
 /// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Node {
     /// The state directory.
     pub state: PathBuf,

@@ -21,7 +21,6 @@ const LAN_PORT_FIX: &str = "give that host another address, or move the network'
 
 /// An endpoint that has used an address other than its own within the last hour.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SpoofingEndpoint {
     /// The endpoint's name.
     pub name: String,

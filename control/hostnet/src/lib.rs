@@ -26,17 +26,15 @@ mod host;
 mod link;
 mod networks;
 mod record;
-mod released;
 pub mod routes;
 mod ruleset;
 mod setup;
 mod stale;
+pub mod stored;
 
 pub use devices::prepare_device;
 pub use host::Host;
 pub use networks::{Forward, NetworkDevice};
-#[doc(hidden)]
-pub use released::{Networks, Setup};
 pub use setup::{
     BridgedSubnet, ClosedPort, FloatingAddress, HostSetup, Publication, RoutedSubnet, SiteLink,
     Transit,

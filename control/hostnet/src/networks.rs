@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use config::{Firewall, NetworkConfig, Routing};
+use config::{Firewall, NetworkConfig};
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
@@ -12,7 +12,6 @@ use crate::{HostSetup, Publication};
 /// The host's interface in a network: the network's TAP, or the Linux bridge that has this TAP as a
 /// port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NetworkDevice {
     /// The device's name.
     pub name: String,
@@ -37,13 +36,12 @@ pub struct NetworkDevice {
     pub identifies_clients: bool,
     /// Whether it leads to more than containers: a LAN, guests or the LANs of peers.
     pub has_machines: bool,
-    /// The released form of [`Self::network`].
-    pub routing: Routing,
+    /// The network's keys.
+    pub network: Arc<NetworkConfig>,
 }
 
 /// A range of published ports, and the addresses to which the kernel forwards connections to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Forward {
     /// The published ports, with the placeholder DNAT addresses that are routed to heddle's shared
     /// link.
@@ -78,13 +76,8 @@ impl NetworkDevice {
             is_isolated: network.isolated,
             identifies_clients: false,
             has_machines: false,
-            routing: Arc::clone(network).into(),
+            network: Arc::clone(network),
         }
-    }
-
-    /// The network's keys.
-    pub fn network(&self) -> &NetworkConfig {
-        self.routing.config()
     }
 
     pub(crate) fn subnets(&self, is_v4: bool) -> impl Iterator<Item = IpNet> {

@@ -13,7 +13,6 @@ use crate::{Forward, NetworkDevice};
 
 /// The desired configuration of the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct HostSetup {
     /// The name of the shared link's TAP device. heddle's nftables table has the same name.
     pub device: String,
@@ -151,8 +150,8 @@ impl HostSetup {
     pub fn is_closed_to(&self, input: &str, address: IpAddr) -> bool {
         let is_closed = |device: &NetworkDevice| {
             device.name != input
-                && device.network().mode(address.is_ipv4()) == GatewayMode::Nat
-                && device.network().direct_inputs().next().is_none()
+                && device.network.mode(address.is_ipv4()) == GatewayMode::Nat
+                && device.network.direct_inputs().next().is_none()
         };
         let mut subnets = self.closed_ports.iter().flat_map(|port| &port.subnets);
         self.firewall != Firewall::Off
@@ -195,14 +194,6 @@ impl HostSetup {
 
     pub(crate) fn transit(&self, is_v4: bool) -> Option<&Transit> {
         self.transits.iter().find(|transit| transit.heddle.is_ipv4() == is_v4)
-    }
-
-    /// The placeholder address to which a new connection to the local address `to` is DNATed.
-    pub(crate) fn placeholder(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let publications = self.publications().filter(|ports| ports.contains(protocol, to));
-        let mut dnat_ips = publications.flat_map(Publication::dnat_targets);
-        dnat_ips
-            .find(|target| target.is_ipv4() == to.is_ipv4() && !self.is_dnat_exempt(protocol, to))
     }
 
     /// The proxy port to which a new connection to the local address `to` is redirected, if DNAT

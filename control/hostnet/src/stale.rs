@@ -83,7 +83,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         }
         let subnets = setup.on_link().flat_map(|device| {
             let subnets = device.addresses.iter().map(IpNet::trunc);
-            subnets.filter(|subnet| device.network().translates(subnet.addr().is_ipv4()))
+            subnets.filter(|subnet| device.network.translates(subnet.addr().is_ipv4()))
         });
         let transit_ips = setup.transits.iter().map(|transit| transit.heddle.into());
         let mut snat_subnets: Vec<_> =
@@ -181,8 +181,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     fn is_reachable_without_nat(&self, address: IpAddr) -> bool {
         let device = self.setup.device_of(address);
         device.is_some_and(|device| {
-            device.network().mode(address.is_ipv4()) != GatewayMode::Nat
-                || device.network().admits_direct_connections()
+            device.network.mode(address.is_ipv4()) != GatewayMode::Nat
+                || device.network.admits_direct_connections()
         })
     }
 }

@@ -55,7 +55,6 @@ pub mod identity;
 mod keyring;
 mod message;
 mod path;
-mod released;
 mod secret;
 #[cfg(test)]
 mod testing;

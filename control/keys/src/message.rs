@@ -45,7 +45,7 @@ pub(crate) struct SaParameters {
     /// Whether the host requests UDP encapsulation in both directions, because it accepts or
     /// receives no plain ESP.
     pub(crate) udp_encap: bool,
-    /// The addresses for NAT detection, if the host offers it. Released versions ignore them.
+    /// The addresses for NAT detection, if the host offers it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) addresses: Option<Addresses>,
 }

@@ -26,7 +26,6 @@ pub struct KeyingConfig {
 
 /// What is known of how a peer can be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reachability {
     /// Each host reaches the other's ports, as the members of a cluster do.
     Direct,
@@ -36,9 +35,8 @@ pub enum Reachability {
     AnyAddress,
 }
 
-/// The path to a peer, as the last exchange has found it. Released versions negotiate none.
+/// The path to a peer, as the last exchange has found it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Path {
     /// The peer's address in that exchange.
     pub peer_address: IpAddr,
@@ -51,14 +49,10 @@ pub struct Path {
     /// This host's address in that exchange, unless it is the underlay's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_address: Option<IpAddr>,
-    /// Whether the peer answers path MTU probes inside the tunnel, and so suits rare keepalives.
-    #[serde(default)]
-    pub answers_probes: bool,
 }
 
 /// What the key exchange reports about a peer, apart from its SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PathEvent {
     /// The SAs that are installed next use this path.
     Negotiated(Option<Path>),
@@ -72,7 +66,7 @@ pub(crate) struct Addresses {
     pub(crate) own: IpAddr,
     /// `None` if the host will never connect to its peer.
     pub(crate) peer: Option<IpAddr>,
-    /// Whether the host answers path MTU probes inside the tunnel. Version 0.5.1 does not.
+    /// Always true. Without it, a peer of version 0.6.0 sends no path MTU probes in the tunnel.
     #[serde(default)]
     pub(crate) answers_probes: bool,
 }
@@ -112,15 +106,7 @@ impl Path {
         let is_peer_behind_nat = local.peer != Some(remote.own);
         let is_passive = is_responder && is_peer_behind_nat;
         let local_address = Some(local.own).filter(|own| Some(*own) != underlay_address);
-        let answers_probes = remote.answers_probes;
-        Self {
-            peer_address,
-            is_behind_nat,
-            is_peer_behind_nat,
-            is_passive,
-            local_address,
-            answers_probes,
-        }
+        Self { peer_address, is_behind_nat, is_peer_behind_nat, is_passive, local_address }
     }
 
     /// Whether either host is behind NAT. Both then send ESP from UDP port 4500.

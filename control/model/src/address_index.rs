@@ -25,7 +25,6 @@ pub struct AddressIndex {
 
 /// An endpoint of a network, on this host or another.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct EndpointRef<'m> {
     /// The MAC address.
     pub mac: MacAddr,
@@ -42,11 +41,6 @@ impl AddressIndex {
         });
         let names = remotes.values().flat_map(|remote| name_keys(remote)).map(|key| (key, ()));
         Self { macs_by_ip: addresses.collect(), name_index: names.collect() }
-    }
-
-    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
-        self.macs_by_ip.is_copy_of(&other.macs_by_ip)
-            && self.name_index.is_copy_of(&other.name_index)
     }
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {

@@ -14,7 +14,6 @@ use crate::{BackendEligibility, Inventory};
 
 /// The condition under which a peer's backends get no new connections from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Avoidance {
     /// The backends are avoided as long as their service has another usable backend.
     IfPossible,
@@ -46,7 +45,7 @@ impl Model {
     ) -> impl Iterator<Item = (&'m Backend, BackendEligibility, u16)> {
         let backends = move || {
             let fails = move |backend: &Backend, status| {
-                listener.is_some_and(|(_, port)| service.fails_at(&backend.place, status, port))
+                listener.is_some_and(|(_, port)| service.fails_at(&backend.target, status, port))
             };
             service.backends().zip(&service.standings).map(
                 move |((backend, eligibility), status)| {
@@ -64,19 +63,16 @@ impl Model {
         let is_preferred = |&(backend, eligibility): &(&'m Backend, BackendEligibility)| {
             eligibility == BackendEligibility::All
                 && backend.weight > 0
-                && self.backend_exists(service, &backend.place, listener)
-                && self.backend_avoidance(service, &backend.place).is_none()
+                && self.backend_exists(service, &backend.target, listener)
+                && self.backend_avoidance(service, &backend.target).is_none()
         };
-        let backups = &service.spec.backups;
         let may_avoid = !self.avoided_peers.is_empty() || !self.lan_state.next_hops.is_empty();
         let has_other_backend = may_avoid && backends().any(|it| is_preferred(&it));
-        let has_primary = !backups.is_empty()
-            && backends()
-                .filter(is_preferred)
-                .any(|(backend, _)| !backups.contains(&backend.place));
+        let has_primary = service.spec.has_backups()
+            && backends().filter(is_preferred).any(|(backend, _)| !backend.is_backup);
         backends().map(move |(backend, eligibility)| {
-            let weight = match self.backend_avoidance(service, &backend.place) {
-                _ if has_primary && backups.contains(&backend.place) => 0,
+            let weight = match self.backend_avoidance(service, &backend.target) {
+                _ if has_primary && backend.is_backup => 0,
                 Some(Avoidance::Always) => 0,
                 Some(Avoidance::IfPossible) if has_other_backend => 0,
                 _ => backend.weight,
@@ -90,8 +86,8 @@ impl Model {
         self.weighted_backends(service).any(|(backend, eligibility, _)| {
             eligibility == BackendEligibility::All
                 && backend.weight > 0
-                && self.backend_exists(service, &backend.place, Some((is_ipv4, 0)))
-                && !self.is_silent(service, &backend.place)
+                && self.backend_exists(service, &backend.target, Some((is_ipv4, 0)))
+                && !self.is_silent(service, &backend.target)
         })
     }
 
@@ -147,10 +143,10 @@ impl Model {
         let backends = self.weighted_backends(service).filter(|(backend, eligibility, weight)| {
             *eligibility == BackendEligibility::All
                 && *weight > 0
-                && self.backend_exists(service, &backend.place, None)
-                && self.backend_avoidance(service, &backend.place).is_none()
+                && self.backend_exists(service, &backend.target, None)
+                && self.backend_avoidance(service, &backend.target).is_none()
         });
-        backends.map(|(backend, ..)| self.host(service.segment, &backend.place))
+        backends.map(|(backend, ..)| self.host(service.segment, &backend.target))
     }
 
     fn backend_avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {

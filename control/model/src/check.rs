@@ -23,20 +23,17 @@ use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::objects::{Endpoint, Model};
-#[expect(deprecated, reason = "these paths are released")]
-pub use crate::released::check::{Summary, check, unknown_subjects};
 use crate::{Desired, Inventory, Link, PlanError, Uplink};
 pub use flaws::{InvalidObject, PolicyOwner, invalid_objects};
 pub use lans::file_warnings;
 pub use links::link_warnings;
 pub use warnings::{
-    Warning, bridge_acl_warnings, obsolete_warnings, policy_warnings, rule_warnings, unknown_names,
-    unmatched_subjects, unresolved_references,
+    Warning, bridge_acl_warnings, obsolete_warnings, policy_warnings, unmatched_subjects,
+    unresolved_references,
 };
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CheckedFile {
     /// The file's name as it was given.
     pub file: String,

@@ -17,7 +17,6 @@ use thiserror::Error;
 
 use super::{GuestStates, Origin};
 use crate::access::{RemoteIdentity, remote_key};
-use crate::released::View;
 pub(crate) use guests::DesiredGuest;
 
 /// The addresses of the peers' host names.
@@ -95,6 +94,7 @@ pub struct Desired {
     pub(crate) guests: BTreeMap<String, DesiredGuest>,
     pub(crate) guest_states: GuestStates,
     pub(crate) guest_macs: crate::GuestMacs,
+    pub(crate) closed_networks: BTreeSet<String>,
     pub(crate) learns_guest_addresses: bool,
     pub(crate) awaits_first_check: bool,
     /// The key `host.answer_any_address`.
@@ -113,7 +113,6 @@ pub struct Desired {
     /// Whether any outbound static SA uses ESP tunnel mode.
     pub(crate) has_tunnel_sa: bool,
     validator: ObjectValidator,
-    pub(crate) released: View<Vec<config::Network>>,
 }
 
 impl Desired {
@@ -150,17 +149,17 @@ impl Desired {
             desired.set_underlay(underlay.clone());
         }
         for peer in &config.peers {
-            record_skip(&peer.name, desired.insert_peer(Origin::File, peer.clone()));
+            record_skip(&peer.name, desired.add_peer(Origin::File, peer.clone()));
         }
         for sa in &config.sas {
             record_skip(&sa.peer, desired.validator.add_sa(sa));
             desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
         for network in &config.networks {
-            record_skip(&network.name, desired.insert_network(Origin::File, network.clone()));
+            record_skip(&network.name, desired.add_network(Origin::File, network.clone()));
         }
         for service in &config.services {
-            record_skip(&service.name, desired.insert_service(Origin::File, Arc::clone(service)));
+            record_skip(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
         }
         for port in &config.ports {
             record_skip(&port.name, desired.add_port_or_guest(Origin::File, Arc::clone(port)));
@@ -187,17 +186,17 @@ impl Desired {
         let networks = self.network_configs().filter(|it| !with_own_port.contains(&it.name));
         let ports = networks.filter_map(|network| outside.host_port_config(network));
         for port in ports.map(Arc::new).collect::<Vec<_>>() {
-            record_conflict(skipped, &port.name.clone(), self.insert_port(Origin::File, port));
+            record_conflict(skipped, &port.name.clone(), self.add_port(Origin::File, port));
         }
         let has_host_port = self.network_configs().any(NetworkConfig::includes_host);
-        let is_published = self.services().any(config::Service::is_published);
+        let is_published = self.services().any(config::ServiceConfig::is_published);
         let has_bridge = self.network_configs().any(|network| network.bridge().is_some());
         // Its device names the rules and the forwarding that a routed link needs too.
         let is_routed = self.peers.iter().any(|(_, peer)| !peer.link_addresses.is_empty());
         if outside.masquerade && has_host_port || is_published || has_bridge || is_routed {
-            let result = self.insert_network(Origin::File, outside.link_network());
+            let result = self.add_network(Origin::File, outside.link_network());
             let port = Arc::new(outside.link_port());
-            let result = result.and_then(|()| self.insert_port(Origin::File, port));
+            let result = result.and_then(|()| self.add_port(Origin::File, port));
             record_conflict(skipped, OUTSIDE, result);
         }
     }
@@ -240,8 +239,8 @@ impl Desired {
     fn add_object(&mut self, object: &Stored) -> Result<(), Vec<Problem>> {
         let body = object.body().clone();
         match object {
-            Stored::Peer(_) => self.insert_peer(Origin::Api, PeerConfig::from_json(body)?),
-            Stored::Network(_) => self.insert_network(Origin::Api, NetworkConfig::from_json(body)?),
+            Stored::Peer(_) => self.add_peer(Origin::Api, PeerConfig::from_json(body)?),
+            Stored::Network(_) => self.add_network(Origin::Api, NetworkConfig::from_json(body)?),
             Stored::Endpoint(_) => {
                 self.add_port_or_guest(Origin::Api, Arc::new(PortConfig::from_json(body)?))
             }
@@ -255,7 +254,7 @@ impl Desired {
             }
             Stored::Service(_) => {
                 let service = config::ServiceConfig::from_stored(body)?;
-                self.insert_service(Origin::of_service(&service), Arc::new(service))
+                self.add_service(Origin::of_service(&service), Arc::new(service))
             }
         }
     }
@@ -265,7 +264,6 @@ impl Desired {
     pub fn assign_vnis(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
         let explicit_vnis: HashSet<Vni> =
             self.network_configs().filter_map(|network| network.overlay?.vni).collect();
-        self.released.clear();
         for (_, network) in &mut self.networks {
             let subnets: BTreeSet<_> = network.subnets.iter().map(|subnet| subnet.prefix).collect();
             if let Some(overlay) = &mut network.overlay
@@ -284,16 +282,16 @@ impl Desired {
             *origin == Origin::File && spec.name == service
         };
         let Some((_, spec)) = self.services.iter_mut().find(is_named) else { return };
-        let backends = &mut Arc::make_mut(&mut Arc::make_mut(spec).spec).backends;
-        if let Some(backend) = backends.iter_mut().find(|backend| backend.place == *target) {
+        let backends = &mut Arc::make_mut(spec).backends;
+        if let Some(backend) = backends.iter_mut().find(|backend| backend.target == *target) {
             backend.state = state;
         }
     }
 
-    /// Whether any service has an automatic published port.
-    pub fn chooses_ports(&self) -> bool {
-        let mut ports = self.services().flat_map(|service| &service.ports);
-        ports.any(|port| port.published.is_some_and(|published| published.port.is_none()))
+    /// Gives these networks no egress, no route from the host and no published port, because the
+    /// host's firewall may lack rules for their devices.
+    pub fn close_networks(&mut self, names: BTreeSet<String>) {
+        self.closed_networks = names;
     }
 
     /// Excludes the protocols and ports that host programs use from allocation as published ports.
@@ -302,12 +300,7 @@ impl Desired {
     }
 
     /// All services: from the configuration file, the API and other cluster hosts.
-    pub fn services(&self) -> impl Iterator<Item = &config::Service> {
-        self.services.iter().map(|(_, service)| &*service.spec)
-    }
-
-    /// All services, with all their keys.
-    pub fn service_configs(&self) -> impl Iterator<Item = &config::ServiceConfig> {
+    pub fn services(&self) -> impl Iterator<Item = &config::ServiceConfig> {
         self.services.iter().map(|(_, service)| &**service)
     }
 
@@ -333,11 +326,6 @@ impl Desired {
         self.underlay = Some(underlay);
     }
 
-    /// Adds a peer.
-    pub fn add_peer(&mut self, origin: Origin, peer: config::Peer) -> Result<(), Vec<Problem>> {
-        self.insert_peer(origin, PeerConfig::from(&peer))
-    }
-
     /// Sets the addresses of the peers' host names. Any other name counts as unresolved.
     pub fn set_resolved_names(&mut self, names: ResolvedNames) {
         self.resolved_names = names;
@@ -358,45 +346,37 @@ impl Desired {
     pub fn add_service(
         &mut self,
         origin: Origin,
-        service: Arc<config::Service>,
-    ) -> Result<(), Vec<Problem>> {
-        self.insert_service(origin, Arc::new(service.into()))
-    }
-
-    /// Like [`Self::add_service`], with all keys.
-    pub fn insert_service(
-        &mut self,
-        origin: Origin,
         service: Arc<config::ServiceConfig>,
     ) -> Result<(), Vec<Problem>> {
-        self.validator.add_service_config(&service)?;
+        self.validator.add_service(&service)?;
         self.services.push((origin, service));
         Ok(())
     }
 
-    fn insert_peer(&mut self, origin: Origin, peer: PeerConfig) -> Result<(), Vec<Problem>> {
-        self.validator.add_peer_config(&peer)?;
+    pub(crate) fn add_peer(
+        &mut self,
+        origin: Origin,
+        peer: PeerConfig,
+    ) -> Result<(), Vec<Problem>> {
+        self.validator.add_peer(&peer)?;
         self.peers.push((origin, peer));
         Ok(())
     }
 
-    pub(crate) fn insert_network(
+    /// Adds a network.
+    pub fn add_network(
         &mut self,
         origin: Origin,
         network: NetworkConfig,
     ) -> Result<(), Vec<Problem>> {
-        self.validator.add_network_config(&network)?;
+        self.validator.add_network(&network)?;
         self.networks.push((origin, network));
-        self.released.clear();
         Ok(())
     }
 
-    pub(crate) fn insert_port(
-        &mut self,
-        origin: Origin,
-        port: Arc<PortConfig>,
-    ) -> Result<(), Vec<Problem>> {
-        self.validator.add_port_config(&port)?;
+    /// Adds an endpoint, after its network.
+    pub fn add_port(&mut self, origin: Origin, port: Arc<PortConfig>) -> Result<(), Vec<Problem>> {
+        self.validator.add_port(&port)?;
         self.ports.push((origin, port));
         Ok(())
     }
@@ -406,7 +386,7 @@ impl Desired {
         origin: Origin,
         port: Arc<PortConfig>,
     ) -> Result<(), Vec<Problem>> {
-        if port.is_guest { self.add_guest(origin, port) } else { self.insert_port(origin, port) }
+        if port.is_guest { self.add_guest(origin, port) } else { self.add_port(origin, port) }
     }
 }
 

@@ -10,7 +10,6 @@ use crate::objects::{Endpoint, Model, Network, Peer, Service};
 /// One difference between two models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`old` and `new` are the object before and after the change")]
-#[non_exhaustive]
 pub enum Change {
     /// An endpoint is removed, and its port ID is retired.
     EndpointRemoved(Arc<Endpoint>),

@@ -12,7 +12,6 @@ use crate::overlay::MacKey;
 
 /// A local endpoint with its allocated port ID and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Endpoint {
     /// The port ID. It changes only if the endpoint's device or segment does, or if it moves to
     /// another trunk network.

@@ -15,13 +15,9 @@ use crate::objects::{Model, Network};
 
 /// A virtual machine that has a port on this host. Its endpoint has the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Guest {
     /// The keys of its port while it is on this host.
     pub config: Arc<PortConfig>,
-    #[doc(hidden)]
-    #[deprecated = "use `config`"]
-    pub spec: config::Guest,
     /// The guest's MAC address. The endpoint has another one while the guest is elsewhere.
     pub mac: MacAddr,
     /// Whether the guest is elsewhere, so that its endpoint has no addresses.
@@ -40,7 +36,6 @@ pub struct GuestStates(BTreeMap<String, GuestState>);
 
 /// The observed state of one guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct GuestState {
     /// Where it has last arrived; `None` if it is where the configuration says.
     pub location: Option<Location>,
@@ -57,7 +52,6 @@ pub struct GuestState {
 /// The host of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Location {
     /// This host.
     Here,

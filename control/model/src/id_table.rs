@@ -59,7 +59,7 @@ impl fmt::Display for Owner<'_> {
 
 impl<'a> Owner<'a> {
     /// The owner of the segment ID of a network without an uplink. A network with a Linux bridge
-    /// uses `Owner::Vlan`, as older versions did, so that it keeps its ID in an upgrade from them.
+    /// uses `Owner::Vlan`, which is its owner in the handoff of a hot restart.
     pub(crate) fn of_network_segment(network: &'a config::NetworkConfig) -> Self {
         let bridge_owner = |bridge| Self::Vlan(bridge, Tagging::Native(None));
         network.bridge().map_or(Self::Network(&network.name), bridge_owner)

@@ -18,7 +18,6 @@ use crate::{Inventory, LanAddresses};
 
 /// What this host has observed for its services on LANs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LanState {
     /// The resolved next hops of external backends, by network and address.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>>,
@@ -31,7 +30,6 @@ pub struct LanState {
 
 /// A next hop that has answered ARP or neighbour discovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ResolvedHop {
     /// Its MAC address in the last answer.
     pub mac: [u8; 6],
@@ -51,7 +49,6 @@ impl ResolvedHop {
 
 /// The path to an external backend.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct ExternalPath<'m> {
     /// The backend's address.
     pub address: IpAddr,
@@ -75,7 +72,6 @@ impl ExternalPath<'_> {
 /// Why an external backend has no path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-#[non_exhaustive]
 pub enum NoPath {
     #[error("it is outside the network's subnets, and `reserved` has no `{0}`")]
     NoRouter(&'static str),
@@ -173,7 +169,7 @@ impl Model {
         let backends = &service.spec.backends;
         let has_other_version = |vip: &IpAddr, target: &BackendTarget| matches!(target, BackendTarget::Address(ip, _) if ip.is_ipv4() != vip.is_ipv4());
         let mut vips = service.spec.vips.iter().filter(|_| !backends.is_empty());
-        let vip = vips.find(|vip| backends.iter().all(|it| has_other_version(vip, &it.place)))?;
+        let vip = vips.find(|vip| backends.iter().all(|it| has_other_version(vip, &it.target)))?;
         let version = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
         let problem = format!("{vip} serves nobody, because no backend has an {version} address");
         Some((problem, format!("list the backends' {version} addresses too, or remove that `vip`")))

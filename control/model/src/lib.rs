@@ -49,7 +49,6 @@ mod model;
 mod network;
 mod overlay;
 mod plan;
-mod released;
 mod routed_links;
 mod selector_index;
 mod service;
@@ -86,13 +85,6 @@ pub use overlay::{Link, MacKey, Remote, Underlay, VniRecord};
 pub use plan::error::PlanError;
 pub use plan::inventory::{Inventory, Retired};
 pub use plan::published::{ListenerKey, PublishedRecord};
-#[expect(deprecated, reason = "these paths are released")]
-pub use released::{
-    change::Change,
-    model::Model,
-    objects::{Endpoint, EndpointRef, Network, Peer, Service},
-    plan::Plan,
-};
 pub use routed_links::{LinkPeer, RoutedLink};
 pub use service::{
     BackendEligibility, BackendStatus, BackendTraffic, DrainRecord, InheritedHealth,

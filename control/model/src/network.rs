@@ -12,7 +12,6 @@ use crate::Origin;
 
 /// A network with its allocated IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Network {
     /// The segment ID, which is stable while the network keeps its parent and VLAN.
     /// [`SegmentId::NONE`] for a trunk network, whose segments are in `trunk`.
@@ -37,9 +36,17 @@ pub struct Network {
     /// Whether any of the network's services has a published port, in which case its endpoints must
     /// be able to reply to external clients.
     pub publishes: bool,
+    /// Whether nothing passes between the network and the host's kernel: see
+    /// [`Desired::close_networks`](crate::Desired::close_networks).
+    pub is_closed: bool,
 }
 
 impl Network {
+    /// Whether the endpoints can reach external hosts through this host's kernel.
+    pub fn has_egress(&self) -> bool {
+        self.spec.has_egress() && !self.is_closed
+    }
+
     /// Whether the network's endpoints are in a segment.
     pub fn carries(&self, segment: SegmentId) -> bool {
         match &self.trunk {

@@ -51,7 +51,6 @@ pub struct Underlay {
 
 /// The tunnel port of another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Peer {
     /// The port ID, which is tied to the peer's name and survives a change of its address.
     pub id: PortId,

@@ -15,7 +15,6 @@ use crate::objects::Model;
 
 /// A service with its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Service {
     /// The layer 2 segment of the service's network.
     pub segment: SegmentId,
@@ -119,7 +118,7 @@ pub(crate) type Drains = Map<(String, BackendTarget), Duration>;
 
 impl Origin {
     /// The origin of a service that was created at run time: the API, or another cluster host.
-    pub(crate) fn of_service(service: &config::Service) -> Self {
+    pub(crate) fn of_service(service: &config::ServiceConfig) -> Self {
         if service.host.is_some() { Self::Cluster } else { Self::Api }
     }
 }
@@ -152,7 +151,7 @@ impl Service {
 
     /// The service's backends, including removed ones that are still draining.
     pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
-        let configured_targets = self.spec.backends.iter().map(|backend| &backend.place);
+        let configured_targets = self.spec.backends.iter().map(|backend| &backend.target);
         configured_targets.chain(self.removed.iter().map(|(target, _)| target))
     }
 
@@ -160,25 +159,25 @@ impl Service {
     /// service's previous version `old`, or after a restart from the stored `drains`.
     pub(crate) fn removed_backends(
         old: Option<&Self>,
-        spec: &config::Service,
+        spec: &config::ServiceConfig,
         drains: &Drains,
         now: Duration,
     ) -> Vec<(BackendTarget, Duration)> {
         // An unchanged service keeps its draining backends. Their timeouts are handled by the
         // periodic `Inventory::plan_expired_drains`.
-        if let Some(old) = old.filter(|old| **old.spec == *spec) {
+        if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.removed.clone();
         }
         let mut removed: BTreeMap<_, _> = service_drains(drains, &spec.name).collect();
         for (backend, eligibility) in old.into_iter().flat_map(Self::backends) {
             match eligibility {
-                BackendEligibility::All => _ = removed.insert(&backend.place, now),
-                BackendEligibility::Nothing => _ = removed.remove(&backend.place),
+                BackendEligibility::All => _ = removed.insert(&backend.target, now),
+                BackendEligibility::Nothing => _ = removed.remove(&backend.target),
                 BackendEligibility::Old | BackendEligibility::Rest => {}
             }
         }
         for backend in &spec.backends {
-            removed.remove(&backend.place);
+            removed.remove(&backend.target);
         }
         // A start time in the future is clamped to now, because the clock may have been set back.
         let removed = removed.into_iter().map(|(target, since)| (target.clone(), since.min(now)));
@@ -197,7 +196,7 @@ impl Service {
     pub fn failing_here(&self, model: &Model) -> impl Iterator<Item = &BackendTarget> {
         let statuses = self.spec.backends.iter().zip(&self.standings);
         let failing = statuses.filter(|(_, status)| status.is_failing);
-        failing.map(|(backend, _)| &backend.place).filter(|target| self.is_local(model, target))
+        failing.map(|(backend, _)| &backend.target).filter(|target| self.is_local(model, target))
     }
 
     pub(crate) fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
@@ -209,24 +208,24 @@ impl Service {
     /// version. `drain_start` returns the stored start time of a backend's drain.
     pub fn backend_statuses(
         old: Option<&Self>,
-        spec: &config::Service,
+        spec: &config::ServiceConfig,
         drain_start: impl Fn(&BackendTarget) -> Option<Duration>,
         now: Duration,
     ) -> Vec<BackendStatus> {
         // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic
         // `Inventory::plan_expired_drains`.
-        if let Some(old) = old.filter(|old| **old.spec == *spec) {
+        if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }
         let backend_status = |backend: &Backend| {
             let position =
-                |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
+                |old: &Self| old.spec.backends.iter().position(|b| b.target == backend.target);
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
             // A backend that is added again starts a new drain. A start time in the future is
             // clamped, because the clock may have been set back.
             let drains_since = (backend.state == State::Draining).then(|| {
                 let recorded_start =
-                    drain_start(&backend.place).filter(|_| old.is_none() || old_status.is_some());
+                    drain_start(&backend.target).filter(|_| old.is_none() || old_status.is_some());
                 recorded_start.map_or(now, |since| since.min(now))
             });
             let is_failing = spec.health.is_some() && old_status.is_some_and(|old| old.is_failing);
@@ -248,7 +247,7 @@ pub(crate) fn service_drains<'d>(
 }
 
 pub(crate) fn has_timed_out(
-    spec: &config::Service,
+    spec: &config::ServiceConfig,
     since: Option<Duration>,
     now: Duration,
 ) -> bool {

@@ -65,7 +65,7 @@ impl Model {
     }
 
     /// Adds a backend for each local or remote endpoint that has an alias listed in
-    /// `spec.backends`. The new backend copies the weight and state of that entry; if several of
+    /// `spec.backends`. The new backend copies the other keys of that entry; if several of
     /// the endpoint's aliases are listed, the endpoint's first alias wins.
     pub(crate) fn with_selected_backends(
         &self,
@@ -74,7 +74,7 @@ impl Model {
     ) -> Arc<config::ServiceConfig> {
         let mut alias_matches = BTreeMap::new();
         for backend in &spec.backends {
-            for (name, position) in self.with_alias(segment, &backend.place) {
+            for (name, position) in self.with_alias(segment, &backend.target) {
                 let backend_target = BackendTarget::Endpoint(name.clone());
                 let best_match = alias_matches.entry(backend_target).or_insert((position, backend));
                 if position < best_match.0 {
@@ -83,24 +83,16 @@ impl Model {
             }
         }
         for backend in &spec.backends {
-            alias_matches.remove(&backend.place);
+            alias_matches.remove(&backend.target);
         }
         if alias_matches.is_empty() {
             return Arc::clone(spec);
         }
-        let [backups, unchecked] = [&spec.backups, &spec.unchecked].map(|aliases| {
-            let matches = alias_matches.iter().filter(|(_, (_, it))| aliases.contains(&it.place));
-            Vec::from_iter(matches.map(|(target, _)| target.clone()))
-        });
         let alias_backends =
-            alias_matches.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
+            alias_matches.into_iter().map(|(target, (_, alias))| Backend { target, ..*alias });
         let backends =
             spec.backends.iter().cloned().chain(alias_backends).take(MAX_BACKENDS).collect();
-        let mut config = config::ServiceConfig::clone(spec);
-        config.backups.extend(backups);
-        config.unchecked.extend(unchecked);
-        Arc::make_mut(&mut config.spec).backends = backends;
-        Arc::new(config)
+        Arc::new(config::ServiceConfig { backends, ..(**spec).clone() })
     }
 
     fn services_with_backend(

@@ -30,7 +30,6 @@ pub mod neighbor_messages;
 pub mod nexthop;
 pub mod path_probe;
 pub mod pmtu;
-mod released;
 pub mod snooping;
 #[cfg(test)]
 mod testing;

@@ -43,14 +43,7 @@ const MAX_PROBED_REMOTES: usize = 3;
 
 /// The cleartext or the encrypted path to a peer.
 #[derive(Debug, Clone)]
-#[expect(deprecated, reason = "two fields are released")]
 pub struct Path {
-    #[doc(hidden)]
-    #[deprecated = "use `peer()`"]
-    pub peer: Arc<model::Peer>,
-    #[doc(hidden)]
-    #[deprecated = "use `network()`"]
-    pub network: Arc<model::Network>,
     to: Arc<Peer>,
     through: Arc<Network>,
     local_mac: Option<MacAddr>,
@@ -151,7 +144,7 @@ impl Path {
             let (network, local_mac) =
                 candidates.filter(is_usable).max_by_key(|(network, _)| network.spec.mtu)?.clone();
             let remotes = remotes.get(&(peer.id, network.id))?.clone();
-            Some(Self::new(Arc::clone(peer), network, local_mac, remotes))
+            Some(Self { to: Arc::clone(peer), through: network, local_mac, remotes })
         };
         let both_paths = |peer| [best_path(peer, false), best_path(peer, true)];
         model.peers.values().flat_map(both_paths).flatten().collect()
@@ -171,18 +164,6 @@ impl Path {
     pub fn short_probes(&self) -> impl Iterator<Item = Vec<u8>> {
         let probes = self.remotes.iter().map(|remote| Greeting::Hello { to: remote.mac });
         probes.cycle().map(|probe| probe.frame(SNOOPING_MAC))
-    }
-
-    #[expect(deprecated, reason = "two fields are released")]
-    fn new(
-        to: Arc<Peer>,
-        through: Arc<Network>,
-        local_mac: Option<MacAddr>,
-        remotes: Vec<Arc<Remote>>,
-    ) -> Self {
-        let peer = Arc::new(to.as_ref().into());
-        let network = Arc::new(through.as_ref().into());
-        Self { peer, network, to, through, local_mac, remotes }
     }
 
     fn is_peer_known_to_run_heddle(&self) -> bool {

@@ -172,15 +172,6 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Give each network its own device, after an upgrade from 0.2.0 or earlier.
-    ///
-    /// Until then all networks use the device `heddle-out`. Rules for that device stop matching
-    /// afterwards, so first check what `heddle doctor` lists. Connections go on.
-    MigrateNetworks {
-        /// Print the networks that have moved as JSON.
-        #[arg(long)]
-        json: bool,
-    },
     /// Create, update, remove and list networks.
     ///
     /// They persist until removed. Networks defined in the configuration file are read-only here.

@@ -1,10 +1,10 @@
-//! `heddle reload`, `upgrade` and `migrate-networks`: API requests that control the daemon process.
+//! `heddle reload` and `upgrade`: API requests that control the daemon process.
 
 use std::path::{PathBuf, absolute};
 
 use client::Client;
-use daemon::hot_restart::Report;
-use daemon::{Migrated, Reloaded};
+use daemon::Reloaded;
+use daemon::hot_restart::{self, Report};
 use hyper::Method;
 use serde_json::json;
 
@@ -23,10 +23,12 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     // Make the path absolute, because the daemon may have another working directory.
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
+    // The handoff has no version number, so the new process cannot tell every old one.
+    let status = client.fetch("/v1/status").unwrap_or_default();
+    if status["version"].as_str().is_some_and(is_too_old) {
+        return Err(Failure::failed(hot_restart::Error::TooOld.to_string()));
+    }
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
-    // Release 713f164 answers the upgrade request before the new process has revoked outdated
-    // offloaded flows. This extra request waits for that.
-    client.call(Method::GET, "/v1/workers", None)?;
     if json {
         return print_json(&body);
     }
@@ -34,16 +36,9 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     print(upgrade_summary(&report))
 }
 
-pub(super) fn migrate_networks(client: &Client, json: bool) -> Result<(), Failure> {
-    let body = client.call(Method::POST, "/v1/migrate-networks", None)?;
-    if json {
-        return print_json(&body);
-    }
-    let migrated: Migrated = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
-    if migrated.networks.is_empty() {
-        return print("no network had to move; new networks get devices of their own");
-    }
-    print(format!("moved to devices of their own: {}", migrated.networks.join(", ")))
+fn is_too_old(version: &str) -> bool {
+    let numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
+    numbers.take(2).lt([0, 6])
 }
 
 fn upgrade_summary(report: &Report) -> String {

@@ -201,7 +201,6 @@ fn check_unavailable_daemon(api: &Path, error: &client::Error, service: Option<S
         client::Error::Rejected { status, .. } if *status == hyper::StatusCode::FORBIDDEN => {
             check.skip(error)
         }
-        _ if error.is_not_found() => check.warn("runs an earlier version", "heddle upgrade"),
         _ => check.fail(error, "see `journalctl -u heddle`"),
     }
 }

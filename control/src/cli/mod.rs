@@ -149,7 +149,6 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Reload { json } => control::reload(&connect()?, json),
         Command::Stop { detach, config } => stop::run(&arguments.api, detach, config.as_deref()),
         Command::Upgrade { binary, json } => control::upgrade(&connect()?, binary, json),
-        Command::MigrateNetworks { json } => control::migrate_networks(&connect()?, json),
         Command::Network(command) => objects::run(&connect()?, command),
         Command::Endpoint(command) => objects::run(&connect()?, command),
         Command::Guest(command) => guest::run(&connect()?, command),
@@ -178,7 +177,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Perf(Perf::Deadlines(options)) => perf::run_deadlines(options),
         Command::Perf(Perf::Chart { report }) => perf::print_chart(&report),
         Command::Perf(Perf::Diff(options)) => perf::print_diff(&options),
-        Command::Gen(options) | Command::Perf(Perf::Gen(options)) => generate::run(&options),
+        Command::Gen(options) => generate::run(&options),
         Command::Perf(Perf::Reflect(options)) => generate::run_reflector(&options),
         Command::Contract(contract) => contracts::run(&contract),
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Failure;
 
-/// There are none if the daemon does not respond, or is older than 0.4.0.
+/// There are none if the daemon does not respond.
 pub(super) fn fetch(client: &Client) -> Labels {
     let body = client.fetch("/v1/names").unwrap_or_default();
     serde_json::from_value(body).unwrap_or_default()

@@ -18,7 +18,6 @@ use super::{Failure, print, print_json};
 pub(super) enum Object<K: Args> {
     /// Create an object. Prints one line on a terminal, and otherwise JSON with the defaults filled
     /// in.
-    #[command(visible_alias = "add")]
     Create {
         /// The object's name, which cannot be changed later.
         name: String,
@@ -36,7 +35,6 @@ pub(super) enum Object<K: Args> {
         keys: K,
     },
     /// Remove objects that were created at run time.
-    #[command(visible_alias = "remove")]
     Rm {
         /// The objects' names.
         #[arg(required = true)]

@@ -20,7 +20,7 @@ use model::{Desired, Inventory, Link};
 use pipelines::tables::Tables;
 use switch::adjacency::PeerPaths;
 
-use super::generate::{Generate, Reflect};
+use super::generate::Reflect;
 use super::lab::{cancel_on_signals, executable_path};
 use super::rfc2544::Rfc2544Args;
 use super::search::SearchArgs;
@@ -33,9 +33,6 @@ pub(super) enum Perf {
     /// Uses in-memory ports and one pinned core, so that only heddle's own work is measured. The
     /// pipeline is the one that `heddle run` uses.
     Pipeline(Pipeline),
-    /// Send frames on one device and check them on another for loss, reordering, corruption and
-    /// latency.
-    Gen(Box<Generate>),
     /// Return the frames of `heddle gen --reflector` from a second machine, and count them.
     Reflect(Reflect),
     /// Find the highest rate between two devices with no loss, and with 0.5 % loss.

@@ -11,14 +11,7 @@ use super::{Failure, print, print_json};
 const MAX_ROWS: usize = 6;
 
 pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
-    let body = match client.fetch("/v1/status") {
-        Err(error) if error.is_not_found() => {
-            return Err(Failure::failed(
-                "the daemon runs an earlier version; run `heddle upgrade`",
-            ));
-        }
-        body => body?,
-    };
+    let body = client.fetch("/v1/status")?;
     let mut status: Status = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     let node = super::doctor::fetch_node(client)?;
     status.engines.splice(..0, node.describe_engine());

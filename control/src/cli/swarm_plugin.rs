@@ -25,7 +25,7 @@ fn warning(plugin: &InstalledPlugin, daemon_version: &str, node: &Node) -> Check
              docker plugin enable {name}"
         )
     };
-    let version = plugin.version.as_deref().unwrap_or("0.4 or older");
+    let version = plugin.version.as_deref().unwrap_or("of an unknown version");
     Check::new("plugin", name).warn(
         format!("is heddle {version}, and may refuse options of {daemon_version}"),
         format!("docker plugin rm --force {name} && {installation}"),

@@ -87,8 +87,7 @@ fn purge(host: &HostConfig) -> Result<(), Failure> {
     remove_config()
 }
 
-/// Docker Engine does not start if a plugin mounts a missing directory, as those of versions before
-/// 0.5.0 would.
+/// Docker Engine does not start if a plugin mounts a missing directory, as an outdated one may.
 fn remove_state(state: &Path, engine: &Path) -> Result<(), Failure> {
     let plugin_state = state.join(PLUGIN_DIRECTORY);
     let has_engine =

@@ -51,7 +51,7 @@ impl DockerTasks {
         if let Some(engine) = &host.swarm {
             let state_dir = host.state.join(SWARM_PLUGIN_DIR);
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
-            // This creates the directory, without which Docker panics at a plugin before 0.5.0.
+            // This creates the directory, without which Docker panics at a plugin that mounts it.
             let watcher = watcher.and_then(|watcher| watcher.with_plugin_state(&state_dir));
             docker.tasks.spawn_local(watcher.map_err(docker_error)?.watch());
             if host.swarm_setup {

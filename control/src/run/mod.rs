@@ -10,8 +10,6 @@ mod spoofing;
 use std::path::Path;
 use std::{panic, thread};
 
-#[doc(hidden)]
-pub use crate::released::run::*;
 use base::privileges;
 use base::unix_socket::SocketError;
 use daemon::Daemon;

@@ -31,13 +31,8 @@ pub struct PeerPaths {
     peer_routes: Option<BTreeMap<PortId, PeerRoute>>,
     /// The next hops of external hosts through the underlay, for direct server return.
     external_hops: Option<Arc<NextHops>>,
-    /// Unused, and kept for API compatibility: egress NAT is always done by the host's kernel.
-    pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
-    /// The networks that the host routes through the shared link, although they have a TAP of their
-    /// own.
-    pub(crate) shared_link_networks: Arc<BTreeSet<String>>,
     /// The VNIs of the networks in which the records of some peer are still awaited.
     pub(crate) incomplete_vnis: BTreeSet<u32>,
     /// The names of the peers that are members of this host's cluster.
@@ -148,9 +143,7 @@ impl PeerPaths {
             host_addresses: self.host_addresses.clone(),
             peer_routes: self.peer_routes.clone(),
             external_hops: self.external_hops.clone(),
-            masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
-            shared_link_networks: Arc::clone(&self.shared_link_networks),
             incomplete_vnis: self.incomplete_vnis.clone(),
             cluster_peers: self.cluster_peers.clone(),
             spokes: self.spokes.clone(),
@@ -163,7 +156,7 @@ impl PeerPaths {
     }
 
     pub(crate) fn host_route_view(&self) -> HostRoutes<'_> {
-        HostRoutes { routed: &self.host_routes, shared: &self.shared_link_networks }
+        HostRoutes { routed: &self.host_routes }
     }
 
     /// Whether tunnels use kernel sockets, so that the kernel resolves the next hops of outer
@@ -264,11 +257,6 @@ impl PeerPaths {
     pub fn local_address(&self, model: &Model, peer: PortId) -> Option<IpAddr> {
         let negotiated = self.negotiated_path(peer).and_then(|path| path.path().local_address);
         negotiated.filter(|_| model.answers_any_address).or(Some(model.underlay.as_ref()?.address))
-    }
-
-    /// Whether a peer answers path MTU probes inside its tunnel.
-    pub(crate) fn answers_probes(&self, peer: PortId) -> bool {
-        self.negotiated_path(peer).is_some_and(|path| path.path().answers_probes)
     }
 
     /// Whether a peer is a member of this host's cluster.

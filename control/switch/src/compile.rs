@@ -33,8 +33,6 @@ use pipelines::tables::{
 use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
 
 use crate::adjacency::{PeerPaths, Rerouted};
-#[expect(deprecated, reason = "this path is released")]
-pub use crate::released::objects::apply;
 
 pub use egress_nat::update_direct_egress;
 pub(crate) use features::mark_links;
@@ -231,7 +229,7 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
     row.host = Some(compile_host_stack(network));
     let routes = row.gateway.is_some().then(|| Arc::new(compile_routes(network)));
     let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
-    tables.served += u64::from(had_egress && !network.spec.has_egress());
+    tables.served += u64::from(had_egress && !network.has_egress());
     row.routes = routes;
     if !network.spec.is_on_lan() {
         row.ageing = to_seconds(network.spec.ageing);
@@ -300,7 +298,7 @@ fn compile_routes(network: &Network) -> Routes {
         let prefix = (subnet.prefix.network(), subnet.prefix.prefix_len());
         Subnet::new(prefix, subnet.gateway)
     });
-    Routes { subnets: subnets.collect(), lead_out: network.spec.has_egress() }
+    Routes { subnets: subnets.collect(), lead_out: network.has_egress() }
 }
 
 fn to_seconds(interval: Interval) -> u32 {

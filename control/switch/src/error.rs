@@ -11,6 +11,9 @@ use crate::plane::PlaneError;
 /// is unresponsive.
 #[derive(Debug, Error)]
 pub enum SwitchError {
+    /// A state file cannot be read.
+    #[error(transparent)]
+    State(#[from] base::state_files::Unreadable),
     /// The data plane failed.
     #[error(transparent)]
     Plane(#[from] PlaneError),

@@ -3,19 +3,18 @@
 
 mod floating;
 mod machines;
-mod migration;
 mod neighbors;
 mod networks;
 mod setup;
 mod swarm_subnets;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::state_files::Unreadable;
 use config::{OUTSIDE, Outside};
 pub use hostnet::FloatingAddress;
 use hostnet::routes::{self, Candidate, Conflict};
@@ -29,8 +28,6 @@ use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
 use crate::part::{Context, Part, Phase, Transition};
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
-#[doc(hidden)]
-pub use crate::released::{planned, planned_with_networks};
 use crate::{Switch, SwitchError, compile};
 pub use networks::may_have_backends;
 
@@ -56,8 +53,6 @@ pub struct HostNetwork {
     floating: Vec<FloatingAddress>,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
-    /// Whether this process has logged that networks are still on the shared link.
-    has_warned_of_shared_link: bool,
     next_xdp_port_check: Option<Instant>,
     /// Whether the plan that is being applied changes the kernel's setup.
     is_outdated: bool,
@@ -72,8 +67,8 @@ struct HostDevices {
 }
 
 impl HostNetwork {
-    pub(crate) fn open(state: &Path, settings: Outside) -> Self {
-        Self { settings, routes_swarm_subnets: true, host: Host::open(state), ..Self::default() }
+    pub(crate) fn open(state: &Path, settings: Outside) -> Result<Self, Unreadable> {
+        Ok(Self { settings, host: Host::open(state)?, ..Self::default() })
     }
 
     /// Why the host has no route to a subnet of a network, if it should have one.
@@ -89,12 +84,6 @@ impl HostNetwork {
     /// The setup that is applied to the kernel.
     pub fn setup(&self) -> Option<&HostSetup> {
         self.host.applied()
-    }
-
-    /// Applies the setup that the model needs, or suspends it if heddle's devices are missing.
-    pub fn apply_model(&mut self, model: &Model, has_devices: bool) {
-        let desired = desired_setup(model, &self.settings, self.routes(), |_| true);
-        self.apply(model, desired, has_devices);
     }
 
     /// Applies the current setup again.
@@ -160,7 +149,7 @@ impl HostNetwork {
     }
 
     fn routes(&self) -> HostRoutes<'_> {
-        HostRoutes { routed: &self.host.route_choice().routed, shared: self.host.shared_networks() }
+        HostRoutes { routed: &self.host.route_choice().routed }
     }
 
     fn apply(&mut self, model: &Model, desired: Option<HostSetup>, has_devices: bool) {
@@ -221,9 +210,7 @@ impl Switch {
     /// which the kernel would refuse connections if the rules were replaced before those services
     /// are known.
     pub fn keep_host_rules(&mut self) {
-        // The rules of version 0.1.0 have no published ports, and do not suit this version's
-        // egress.
-        self.host_network.keeps_previous_rules = self.host_network.host.has_record();
+        self.host_network.keeps_previous_rules = true;
     }
 
     /// Ends [`Switch::keep_host_rules`], if that is in effect.
@@ -240,16 +227,6 @@ impl Switch {
             host.update_proxy(host.model);
             host.apply();
         });
-    }
-
-    /// Moves all networks from the shared link to their own devices, and returns their names. The
-    /// inner error is that of the state directory; nothing has changed then.
-    pub fn migrate_networks(&mut self) -> Result<io::Result<BTreeSet<String>>, SwitchError> {
-        let moved = self.host_network.host.leave_shared_link();
-        if moved.as_ref().is_ok_and(|networks| !networks.is_empty()) {
-            self.update_host(|host| host.reroute())?;
-        }
-        Ok(moved)
     }
 
     fn update_host<T>(&mut self, update: impl FnOnce(&mut HostUpdater<'_>) -> T) -> T {
@@ -276,7 +253,6 @@ impl HostUpdater<'_> {
         // Record released addresses before routes change: an address needs conntrack clean-up only
         // if the host routed its network.
         self.host_network.record_addresses(changes);
-        self.host_network.update_shared_networks(changes, model);
         if changes.iter().any(affects_routes) {
             self.choose_routes(model);
         }
@@ -344,7 +320,6 @@ impl HostUpdater<'_> {
     pub(crate) fn maintain(&mut self) -> Result<(), SwitchError> {
         let now = Instant::now();
         let model = self.model;
-        self.host_network.warn_of_shared_link(model);
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(model);
         if is_rerouted {
             self.publish_host_routes(model)?;
@@ -399,7 +374,6 @@ impl HostUpdater<'_> {
             &peer_ips(model),
         );
         self.paths.host_routes = Arc::new(host.route_choice().routed.clone());
-        self.paths.shared_link_networks = Arc::new(host.shared_networks().clone());
         has_changed
     }
 

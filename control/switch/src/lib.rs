@@ -47,7 +47,6 @@ pub mod nat_traversal;
 mod part;
 pub mod plane;
 mod reconcile;
-mod released;
 pub mod sa;
 mod services;
 mod shared_ports;
@@ -61,9 +60,6 @@ pub use devices::isolation;
 pub use error::SwitchError;
 pub use host_addresses::HostAddress;
 pub use lans::{dropping, duplicates, init_state as init_lan_state, loops};
-#[doc(hidden)]
-#[expect(deprecated, reason = "it is released under this path")]
-pub use released::worker_count;
 pub use services::{AbortedConnections, Health, Readiness, recount_backends};
 pub use tunnels::keepalive;
 
@@ -136,7 +132,7 @@ struct Parts<'a> {
 }
 
 /// The prefix of the aliases of all devices that the instance with this state directory creates.
-fn alias_prefix(state: &Path) -> String {
+pub fn alias_prefix(state: &Path) -> String {
     format!("heddle:{}:", state.display())
 }
 
@@ -165,20 +161,20 @@ impl Switch {
         let mut plane = Plane::start_instance(&alias_prefix, &settings, tables, seed, handoff)?;
         plane.hold_packets()?;
         cores::warn_of_unpinned(&plane, &cores)?;
-        plane.port_resources_mut().keep_settings_in(&config.host.state);
-        plane.fences.restore(&config.host.state);
+        plane.port_resources_mut().keep_settings_in(&config.host.state)?;
+        plane.fences.restore(&config.host.state)?;
         plane.dns_server().access().lock().store_in(&config.host.state.join("resolved"));
         Ok(Self {
             inventory: Inventory::default(),
             plane,
             ports,
             manual: Vec::new(),
-            host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
+            host_network: HostNetwork::open(&config.host.state, config.outside.clone())?,
             spoofing: Spoofing::default(),
             access: AccessControl::default(),
             devices: Devices::new(&alias_prefix, &config.host.state),
             lans: Lans::new(random_u64()?),
-            tunnels: Tunnels::new(&alias_prefix, config),
+            tunnels: Tunnels::new(&alias_prefix, config)?,
             services: Services::default(),
             paths: PeerPaths::default(),
             process: Process {

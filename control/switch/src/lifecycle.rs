@@ -24,7 +24,7 @@ impl Switch {
     /// Lets the workers receive packets. Then it does what they can forward without: it takes over
     /// flow offload, stores new queues, and waits for the DNS listeners.
     pub fn open_gate(&mut self) -> Result<(), SwitchError> {
-        self.plane.recover_offloaded_connections(&self.ports);
+        self.plane.retire_orphaned_service_flows();
         self.plane.recover_acl_flows(&self.ports);
         let incomplete_vnis = self.paths.incomplete_vnis.clone();
         self.recover_service_connections(|vni| {

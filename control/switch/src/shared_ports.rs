@@ -60,7 +60,7 @@ impl<'m> SharedPorts<'m> {
         let mut shares = Vec::new();
         let mut sum = 0;
         for &(service, Capacity { active, .. }) in services.iter().skip(1) {
-            if active > 0 && service.spec.sharing.affinity.0.is_none() {
+            if active > 0 && service.spec.balancing.affinity.0.is_none() {
                 sum += active;
                 shares
                     .push((u8::try_from((sum * 256).div_ceil(total)).unwrap_or(u8::MAX), service));

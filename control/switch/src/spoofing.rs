@@ -25,12 +25,7 @@ pub struct Spoofing {
 
 /// An endpoint that uses an address which is not its own.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
-#[expect(deprecated, reason = "`endpoint` is released")]
 pub struct Finding {
-    #[doc(hidden)]
-    #[deprecated = "use `endpoint()`"]
-    pub endpoint: Arc<model::Endpoint>,
     /// The name of the endpoint's container. It is looked up later, and shared between clones so
     /// that all of them see the result.
     pub container: Arc<OnceLock<String>>,
@@ -44,7 +39,7 @@ pub struct Finding {
     pub is_lan_port: bool,
     /// Whether it is a guest.
     pub is_guest: bool,
-    object: Arc<Endpoint>,
+    endpoint: Arc<Endpoint>,
 }
 
 #[derive(Debug)]
@@ -78,7 +73,7 @@ struct Drops {
 impl Finding {
     /// The endpoint.
     pub fn endpoint(&self) -> &Endpoint {
-        &self.object
+        &self.endpoint
     }
 }
 
@@ -166,9 +161,7 @@ impl Record {
 
     fn finding(&self) -> Option<Finding> {
         self.last_detection.map(|_| Finding {
-            #[expect(deprecated, reason = "the field is released")]
-            endpoint: Arc::new(self.endpoint.as_ref().into()),
-            object: Arc::clone(&self.endpoint),
+            endpoint: Arc::clone(&self.endpoint),
             container: Arc::clone(&self.container_name),
             packets: self.drops.total(),
             has_other_mac: self.drops.spoofed_macs > self.drops.total() / 2,

@@ -26,7 +26,6 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where a Docker swarm sends the overlay traffic for this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DataPath {
     /// The address that other nodes send to.
     pub address: IpAddr,

@@ -104,7 +104,6 @@ pub struct Queues {
 
 /// A setting of a device, with the driver's limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Setting {
     /// The value in use.
     pub current: u32,

@@ -8,8 +8,6 @@ use rustix::io::Errno;
 use super::netlink::Netlink;
 use super::netlink::qdisc::{Classifier, FIRST_INGRESS, LAST_INGRESS};
 pub use super::tc::Error;
-#[doc(hidden)]
-pub use crate::released::isolate::*;
 
 /// From `linux/pkt_cls.h`. Unlike a drop, it is not counted as one of the device.
 const TC_ACT_STOLEN: u32 = 4;

@@ -32,7 +32,6 @@ pub mod macvlan;
 pub mod netlink;
 pub mod netns;
 mod netns_handle;
-mod released;
 pub mod resolver_guard;
 pub mod sk_lookup;
 pub mod sockopt;

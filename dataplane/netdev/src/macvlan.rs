@@ -26,7 +26,6 @@ const VLAN_POSITION: u16 = 0x8000;
 
 /// The MAC addresses that share a parent.
 #[derive(Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Members {
     /// The parent's index.
     pub parent: u32,

@@ -11,7 +11,6 @@ static CHOSEN: OnceLock<Implementation> = OnceLock::new();
 
 /// An implementation of the AEAD ciphers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, derive_more::Display)]
-#[non_exhaustive]
 pub enum Implementation {
     /// AWS-LC: all ciphers, on all processors.
     #[display("aws-lc")]

@@ -20,13 +20,9 @@ use zeroize::Zeroizing;
 
 use implementation::ExpandedKey;
 
-#[doc(hidden)]
-pub use crate::released::aead::*;
-pub use backend::Backend;
 pub use implementation::Implementation;
 
 mod aws_lc;
-mod backend;
 #[cfg(target_arch = "x86_64")]
 mod gcm;
 mod implementation;
@@ -106,7 +102,7 @@ wire::string_conversions!(Cipher);
 
 /// An expanded key with its salt. It cannot be printed or copied, and is wiped on drop.
 #[derive(derive_more::Debug)]
-#[debug("Key {{ cipher: {:?}, backend: {:?}, .. }}", self.cipher(), self.backend())]
+#[debug("Key {{ cipher: {:?}, implementation: {:?}, .. }}", self.cipher(), self.implementation())]
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,

@@ -28,8 +28,6 @@ pub use crate::port::BATCH;
 use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 
-#[doc(hidden)]
-pub use crate::released::engine::*;
 pub use mirror::{Mirror, MirrorFilter};
 use queue::{OffloadSet, PortState, Queue, Target};
 pub use restart::QueueHandoff;

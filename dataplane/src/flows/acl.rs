@@ -41,7 +41,6 @@ unsafe impl<const N: usize> Atomics for [Row; N] {}
 
 /// The connections that the tc programs have opened through one row.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct AclCounts {
     /// All of them.
     pub opened: u64,
@@ -54,7 +53,6 @@ pub struct AclCounts {
 /// A connection that the tc programs have opened through a logged row.
 #[derive(Debug, Clone, Copy, FromBytes)]
 #[repr(C)]
-#[non_exhaustive]
 pub struct AclEvent {
     /// The time of `CLOCK_MONOTONIC`.
     pub clock_ns: u64,

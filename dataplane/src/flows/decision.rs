@@ -201,10 +201,6 @@ impl Fields {
         self.without_dscp()
     }
 
-    pub(crate) const fn ports(self) -> [u16; 2] {
-        [u16::from_be_bytes(self.ports[0]), u16::from_be_bytes(self.ports[1])]
-    }
-
     /// The neighbour table's key for this flow's sender, on its device, and the address that it
     /// asks for.
     pub(super) fn resolution_key(self, target: IpAddr) -> Self {

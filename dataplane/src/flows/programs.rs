@@ -123,8 +123,6 @@ impl Programs {
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(PIN_DIRECTORY));
         let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
-        // Removes an obsolete map that commit 713f164 pinned.
-        let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let object = open_flows_object(directory.as_deref()).map_err(io::Error::from)?;
         let flows = map_of(&object, TABLE_MAP)?;
         let table = Table::mmap(flows, is_small_table(flows), map_of(&object, "neighbors")?, seed)?;
@@ -183,13 +181,6 @@ impl Programs {
     /// The flow table.
     pub fn table(&self) -> &Arc<Table> {
         &self.table
-    }
-
-    /// Enables [service flows](super::ServiceFlow) in the tc programs, with the BPF
-    /// array `conntrack` as their NAT table. Loading takes over 100 ms, and the programs stay
-    /// loaded after the process exits.
-    pub fn start_tracking(&self, conntrack: BorrowedFd<'_>) -> Result<ServiceTable, Error> {
-        self.start_tracking_in(Some(conntrack), None)
     }
 
     /// Like [`Programs::start_tracking`], with any of these BPF arrays: the NAT table, and the

@@ -15,7 +15,6 @@ use super::services::store_all;
 
 /// The content of a row of the [`ServiceTable`](super::ServiceTable).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PublishedRow {
     connection: [u64; 8],
     opposite: Fields,

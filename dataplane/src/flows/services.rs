@@ -25,7 +25,6 @@ pub(super) const DAEMON_TIMEOUT_NS: u64 = 2 * Nanos::SECOND.0;
 
 /// The kind of a service flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ServiceFlow {
     /// Forwards connections that have no NAT entry on this host.
     Stateless,
@@ -66,7 +65,6 @@ pub enum ServiceFlow {
 
 /// How the tc programs choose the backend of a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Backends {
     /// All connections go to this single backend.
     One(SocketAddr),

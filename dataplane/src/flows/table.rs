@@ -186,7 +186,6 @@ pub enum Admission {
 /// The kinds of packets that the kernel's fast path has forwarded for a connection, and that
 /// heddle's conntrack has not seen yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Events {
     /// Whether a packet without FIN was forwarded.
     pub has_data: bool,

@@ -28,8 +28,6 @@ mod packet;
 mod pool;
 pub mod vlan;
 
-#[doc(hidden)]
-pub use crate::released::memory::*;
 pub use arena::{Arena, ArenaError, Geometry};
 pub(crate) use drain::Drain;
 pub use drain::drain_each;

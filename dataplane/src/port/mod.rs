@@ -31,8 +31,6 @@ use crate::counters::PortCounters;
 use crate::drops;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
-#[doc(hidden)]
-pub use crate::released::port::*;
 use crate::time::Nanos;
 
 /// The maximum number of packets that are received or transmitted at once.

@@ -31,8 +31,6 @@ use crate::ids::{PortId, WorkerId};
 use crate::memory::Packet;
 use crate::pipeline::Pipeline;
 use crate::port::{Port, ReceiveStatus};
-#[doc(hidden)]
-pub use crate::released::worker::*;
 use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
 use idle_time::IdleTime;

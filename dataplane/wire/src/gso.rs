@@ -14,8 +14,6 @@ use super::checksum::{self, Sum};
 use super::layers::{Layers, Version};
 use super::{ipv4, ipv6, protocol, tcp, udp};
 use crate::offload::{Checksum, Gso, Offload};
-#[doc(hidden)]
-pub use crate::released::gso::*;
 
 /// How to write a segment's layer 4 checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,8 +11,6 @@ use super::group_records::{
     Interest, Message, Query, QueryTail, Record, build_report, decode_time, group_address,
     parse_report, single_report,
 };
-#[doc(hidden)]
-pub use crate::released::igmp::*;
 
 /// Type: membership query.
 pub const QUERY: u8 = 0x11;

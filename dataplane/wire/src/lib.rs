@@ -46,8 +46,6 @@ pub mod vlan;
 pub mod vnet;
 pub mod vxlan;
 
-mod released;
-
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 /// A type that can be read in place from any bytes, at any alignment.

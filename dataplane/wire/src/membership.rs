@@ -11,8 +11,6 @@ use super::checksum::{Sum, pseudo_v6};
 pub use super::group_records::{Interest, Message, Query, Record};
 use super::layers::{Layers, Version};
 use super::{ethernet, igmp, ipv4, ipv6, mld, protocol};
-#[doc(hidden)]
-pub use crate::released::membership::*;
 
 /// A message and its sender.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,8 +10,6 @@ use super::group_records::{
     Interest, Message, Query, QueryTail, Record, build_report, group_address, parse_report,
     single_report,
 };
-#[doc(hidden)]
-pub use crate::released::mld::*;
 
 /// Type: membership query.
 pub const QUERY: u8 = 130;

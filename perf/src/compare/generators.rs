@@ -151,7 +151,7 @@ fn tree_cpu_time(pid: u32) -> Duration {
 fn heddle(task: &Task<'_>) -> Result<Vec<String>> {
     let Task { testbed, frame_size, core } = task;
     let arguments = format!(
-        "perf gen --to {DEVICE} --destination-mac {DESTINATION} --size {frame_size} --core {core} \
+        "gen --to {DEVICE} --destination-mac {DESTINATION} --size {frame_size} --core {core} \
          --time {MAX_RUN_TIME}"
     );
     Ok([testbed.heddle.display().to_string()].into_iter().chain(words(&arguments)).collect())

@@ -59,7 +59,6 @@ impl Options {
 /// Options of `heddle perf compare` that restrict which rows are measured, and how often heddle and
 /// its baseline alternate.
 #[derive(Clone, Default, Debug)]
-#[non_exhaustive]
 pub struct Selection {
     /// The number of short, alternating measurements of heddle and its baseline in the TCP tables
     /// and in `apps`. If it is set, these tables compare only heddle's default configuration with

@@ -21,8 +21,6 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::spread::Spread;
 
-#[doc(hidden)]
-pub use crate::released::document::*;
 pub use file::Error;
 pub(crate) use html::page;
 pub(crate) use origin::disturbance_text;

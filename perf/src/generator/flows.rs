@@ -5,8 +5,6 @@ use std::net::IpAddr;
 use dataplane::ids::MacAddr;
 
 use crate::pipeline::traffic::Random;
-#[doc(hidden)]
-pub use crate::released::generator::flows::*;
 
 /// Consecutive hosts: host `i` has the first host's MAC and IP address plus `i`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

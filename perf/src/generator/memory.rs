@@ -23,8 +23,6 @@ use super::tester::TesterIo;
 use crate::pipeline::Error;
 use crate::pipeline::harness::start_worker;
 use crate::pipeline::workload::{Network, SEGMENT};
-#[doc(hidden)]
-pub use crate::released::generator::memory::*;
 
 /// The depth of each in-memory port's receive and transmit queue, in frames. It equals that of an
 /// AF_XDP port.
@@ -43,9 +41,6 @@ pub struct MemoryWorker {
     /// The counters of both ports.
     pub counters: [Arc<PortCounters>; 2],
 }
-
-/// The name of the worker's thread.
-pub const THREAD: &str = "worker-0";
 
 /// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The
 /// MAC addresses in `destinations` are behind the second port. The first port accepts any source.

@@ -1,4 +1,4 @@
-//! The packet generator and sink (`heddle perf gen`).
+//! The packet generator and sink (`heddle gen`).
 //!
 //! A [`Stream`] produces an endless sequence of frames, each ending in a [`Stamp`](stamp::Stamp). A
 //! [`Tester`] sends them on one port on schedule, and verifies what arrives on the others. Ports
@@ -53,8 +53,6 @@ pub(crate) mod units;
 mod window;
 mod worker;
 
-#[doc(hidden)]
-pub use crate::released::generator::*;
 pub use bench::{Bench, BenchError};
 pub use devices::{DeviceRef, SendBackend};
 pub use flows::{AddressRange, Flows, Order};

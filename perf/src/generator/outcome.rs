@@ -15,7 +15,6 @@ use crate::document::Conditions;
 /// With a receiver, `sent == received + corrupted + late + lost`. Without one, all counters from
 /// `received` on are zero.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Outcome {
     /// Frames that the plan asked for. For a timed trial without a rate, those that were built.
     pub asked: u64,
@@ -78,7 +77,6 @@ pub struct Outcome {
 
 /// The TCP connections of one trial.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Connections {
     /// The SYNs.
     pub attempted: u64,

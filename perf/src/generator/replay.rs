@@ -24,8 +24,6 @@ use super::fingerprint::Fingerprints;
 use super::pace::MIN_FRAME_LEN;
 use super::stamp::Instant;
 use crate::headers::ethertype_and_offset;
-#[doc(hidden)]
-pub use crate::released::generator::replay::*;
 
 /// Maximum total size of the frames. They are loaded into memory so that sending does no file I/O.
 pub const MAX_CAPTURE_BYTES: usize = 1 << 30;
@@ -65,7 +63,6 @@ pub struct Replay {
 
 /// The two sides of a capture's conversations.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Sides {
     /// The frames of the first sender, and of the hosts on its side.
     pub first: Replay,

@@ -34,7 +34,6 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The devices and the options of a generator.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Setup<'a> {
     /// The device that sends the source's frames.
     pub sender: DeviceRef<'a>,
@@ -67,7 +66,6 @@ pub struct Setup<'a> {
 
 /// Why a generator or a reflector cannot be set up.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SetupError {
     #[error(transparent)]
@@ -105,7 +103,6 @@ pub enum SetupError {
 
 /// A finding during the set-up that may distort the results.
 #[derive(Clone, PartialEq, Eq, Debug, Display)]
-#[non_exhaustive]
 pub enum SetupWarning {
     /// AF_XDP cannot be used, for this reason.
     #[display(

@@ -16,8 +16,6 @@ use super::sender::INGRESS_PORT;
 use super::stamp::{Control, Instant, STAMP_LEN, Signature, Stamp};
 use crate::headers::{ethertype_and_offset, header_at, length_field};
 use crate::pipeline::traffic::Random;
-#[doc(hidden)]
-pub use crate::released::generator::stream::*;
 
 /// Maximum number of segments in a UDP GSO packet (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
 const MAX_GSO_SEGMENTS: u32 = 64;

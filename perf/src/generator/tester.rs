@@ -23,8 +23,6 @@ use super::worker::{CoreIo, CorePort, Direction, Trial, Worker, total_sent};
 use crate::cancel::Cancel;
 use crate::document::Conditions;
 use crate::pipeline::measure;
-#[doc(hidden)]
-pub use crate::released::generator::tester::*;
 use crate::threads::join;
 
 /// How long [`Tester::run`] waits for frames after the last arrival, by default.

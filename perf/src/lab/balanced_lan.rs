@@ -17,7 +17,6 @@ use super::{Result, network};
 
 /// A subnet of the lab, in both IP versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Site {
     /// The LAN.
     Lan,
@@ -47,7 +46,6 @@ pub const FIRST_MACHINE: u8 = 11;
 
 /// The hosts. Each has the router as its default route.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct BalancedLan {
     /// The router. Its bridge `lan` has a port with the name of each host on the LAN.
     pub router: Container,

@@ -9,8 +9,6 @@ use serde::Serialize;
 
 use super::{Cancel, Error, Result};
 use crate::cancel::CANCEL_POLL_INTERVAL;
-#[doc(hidden)]
-pub use crate::released::lab::cpu::*;
 
 /// The CPU time used in an interval, in seconds over all cores.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
@@ -122,7 +120,7 @@ mod tests {
     fn cpu_work_is_counted_for_the_process_and_the_machine() {
         let meter = Meter::start(Some(std::process::id()));
         while meter.read().process_seconds.unwrap() < 0.03 {
-            std::hint::black_box(load_average());
+            std::hint::black_box(crate::machine::load_average());
         }
         assert!(meter.read().busy_seconds > 0.0);
         assert!((per_gigabit(3.0, 250_000_000) - 1.5).abs() < 1e-9);

@@ -62,8 +62,6 @@ use crate::generator::BenchError;
 use crate::generator::stream::StreamSpecError;
 use crate::pipeline;
 
-#[doc(hidden)]
-pub use crate::released::lab::*;
 pub use report::Report;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;

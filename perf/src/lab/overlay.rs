@@ -25,8 +25,6 @@ use super::{Error, Result, RunningScenario, query, vxlan};
 
 pub use super::network::{DEVICE, Kind};
 pub use super::underlay::Family;
-#[doc(hidden)]
-pub use crate::released::lab::overlay::*;
 pub use plan::{Encryption, HostKind, Plan, Settings};
 
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -12,8 +12,6 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::{Error, Result};
-#[doc(hidden)]
-pub use crate::released::lab::process::*;
 
 /// A process, identified by its pid and start time so that a reused pid does not match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -63,7 +63,6 @@ pub fn add_foreign_connections(host: &Container, count: u32) -> Result<()> {
 
 /// How a card with many queues has carried a container's TCP streams.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct QueueUse {
     /// The segments that arrived. A GSO packet counts as one.
     pub segments: u64,

@@ -12,8 +12,6 @@ use netdev::{ethtool, netlink};
 use super::Result;
 use super::bridge::{self, Member};
 use super::host::{Container, Lab};
-#[doc(hidden)]
-pub use crate::released::lab::underlay::*;
 
 /// A host's device on the underlay.
 pub const DEVICE: &str = "underlay";

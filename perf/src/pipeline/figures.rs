@@ -155,7 +155,6 @@ mod tests {
     use super::*;
     use crate::document::{Conditions, Origin};
 
-    #[expect(deprecated, reason = "the released field has to be initialized")]
     fn row(cache: Cache, batch: usize, share: f64) -> Row {
         Row {
             workload: "bridge-learned-64",
@@ -167,8 +166,6 @@ mod tests {
             clocks_with_ends: Repeats::of([99.0, 98.0, 97.0]).filter(|_| cache == Cache::Hot),
             allocations: 0.0,
             conditions: Conditions { share, longest_gap_us: 5.0 },
-            vpp: None,
-            target: None,
         }
     }
 

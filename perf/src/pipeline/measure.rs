@@ -14,8 +14,6 @@ use super::harness::Harness;
 use super::report::{Cache, Row};
 use super::workload::{Frames, Workload};
 use crate::document::Conditions;
-#[doc(hidden)]
-pub use crate::released::pipeline::measure::*;
 use crate::spread::Repeats;
 use crate::threads::join;
 
@@ -73,7 +71,6 @@ pub(crate) fn default_cores() -> Result<[usize; 2], Error> {
 /// # Errors
 ///
 /// [`Error::Lossy`] if frames were dropped, which would invalidate the measurement.
-#[expect(deprecated, reason = "the released field has to be initialized")]
 pub fn row(
     harness: &mut Harness,
     workload: &Workload,
@@ -110,8 +107,6 @@ pub fn row(
         clocks_with_ends: Repeats::of(cycles_with_io),
         allocations,
         conditions,
-        vpp: None,
-        target: None,
     })
 }
 

@@ -31,8 +31,6 @@ use dataplane::worker::WorkerError;
 use pipelines::tables::fdb::BadSize;
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::released::pipeline::*;
 pub use instructions::{Instructions, under_callgrind};
 pub use report::Report;
 pub use topology::{Compiler, set_compiler};

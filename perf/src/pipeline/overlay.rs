@@ -14,8 +14,6 @@ use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{Role, Tables, Unknown};
 
 use super::workload::{self, Network as WorkloadNetwork, SEGMENT};
-#[doc(hidden)]
-pub use crate::released::pipeline::overlay::*;
 
 /// The port of the underlay.
 pub const UNDERLAY: PortId = PortId(1);

@@ -42,7 +42,6 @@ pub enum Cache {
 
 /// The result of one workload at one batch size and cache state.
 #[derive(Clone, PartialEq, Debug)]
-#[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Row {
     /// The workload's name.
     pub workload: &'static str,
@@ -63,11 +62,6 @@ pub struct Row {
     pub allocations: f64,
     /// The scheduling conditions of the measuring thread.
     pub conditions: Conditions,
-    /// Always `None`. The field remains for compatibility with earlier releases.
-    #[deprecated(note = "the constant VPP figures were removed")]
-    pub vpp: Option<super::workload::Vpp>,
-    /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.
-    pub target: Option<f64>,
 }
 
 impl Report {

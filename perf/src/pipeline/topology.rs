@@ -18,7 +18,7 @@ static CONFIG_COMPILER: OnceLock<Compiler> = OnceLock::new();
 
 /// Sets the configuration compiler that builds the benchmarks' tables. The daemon passes its own,
 /// because this crate cannot depend on it; the default is [`Network::tables`]. Only the first call
-/// has an effect. It is global because the released entry points have no parameter for it.
+/// has an effect.
 pub fn set_compiler(compiler: Compiler) {
     CONFIG_COMPILER.get_or_init(|| compiler);
 }

@@ -18,7 +18,6 @@ use super::{Error, clients, overlay};
 
 /// A benchmark workload: a network and the frames that it carries.
 #[derive(Clone, Copy, PartialEq, Debug)]
-#[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Workload {
     /// The name, as on the command line and in `instructions.json`.
     pub name: &'static str,
@@ -26,22 +25,6 @@ pub struct Workload {
     pub network: Network,
     /// The kind of frames that the endpoints send.
     pub frames: Frames,
-    /// Always `None`. The field remains for compatibility with earlier releases.
-    #[deprecated(note = "the constant VPP figures were removed")]
-    pub vpp: Option<Vpp>,
-    /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.
-    pub target: Option<f64>,
-}
-
-/// VPP's cycles per packet. No workload sets this any more; the type remains for compatibility with
-/// earlier releases.
-#[deprecated(note = "the constant VPP figures were removed")]
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Vpp {
-    /// Cycles in the graph nodes alone.
-    pub nodes: f64,
-    /// Cycles including the packet generator, if known.
-    pub with_ends: Option<f64>,
 }
 
 /// The network of a workload. Its one segment has a gateway and no storm limits.
@@ -94,9 +77,8 @@ pub enum Frames {
     Syn,
 }
 
-#[expect(deprecated, reason = "the released field has to be initialized")]
 pub(super) const fn workload_of(name: &'static str, network: Network, frames: Frames) -> Workload {
-    Workload { name, network, frames, vpp: None, target: None }
+    Workload { name, network, frames }
 }
 
 /// All workloads, in the report's order.

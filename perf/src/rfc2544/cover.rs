@@ -5,7 +5,6 @@ use crate::generator::units::scaled;
 
 /// The user's description of a report.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Cover {
     /// Replaces the default title.
     pub title: Option<String>,

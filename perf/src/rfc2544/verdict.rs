@@ -10,7 +10,6 @@ use crate::search::Limit;
 
 /// What the device has to reach with each frame size.
 #[derive(Clone, PartialEq, Debug, Default)]
-#[non_exhaustive]
 pub struct Thresholds {
     /// The lowest throughput of one frame size, or of all others.
     pub throughput: Vec<(Option<u16>, MinRate)>,
@@ -22,7 +21,6 @@ pub struct Thresholds {
 
 /// A threshold for the throughput.
 #[derive(Clone, Copy, PartialEq, Debug, Display)]
-#[non_exhaustive]
 pub enum MinRate {
     /// Percent of the line rate.
     #[display("{_0} % of the line rate")]
@@ -38,7 +36,6 @@ pub enum MinRate {
 /// Whether the device meets the thresholds, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Display)]
 #[display(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Verdict {
     /// It meets all of them.
     Pass,

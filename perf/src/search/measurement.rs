@@ -24,7 +24,6 @@ pub(crate) trait Meter {
 /// A signal ended a trial early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("interrupted")]
-#[non_exhaustive]
 pub struct Interrupted;
 
 /// The counts and times of one trial.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dataplane::counters::Counter;
 use dataplane::engine::BATCH;
-use dataplane::ids::{PortId, WorkerId};
+use dataplane::ids::WorkerId;
 use dataplane::pipeline::Trace;
 use dataplane::shm::SharedLines;
 use dataplane::time::{Nanos, Tick};
@@ -57,10 +57,6 @@ pub struct WorkerState {
     pub hints: Vec<Hint>,
     /// The predicted conntrack slot of the current packet, which a lookup tries first.
     pub hint: Hint,
-    /// Always empty and kept for compatibility: packets are encrypted when they are transmitted.
-    pub unsealed: Vec<PortId>,
-    /// Unused; kept for compatibility.
-    pub seals: bool,
     /// The flow cache. Only a [`Switch`](crate::switch::Switch) has one.
     pub cache: Option<Box<FlowCache>>,
     /// The NAT conntrack lookups for the current packet. The flow cache uses them to detect when
@@ -135,8 +131,6 @@ impl WorkerState {
             hashes: Vec::with_capacity(BATCH),
             hints: Vec::with_capacity(BATCH),
             hint: Hint::NONE,
-            unsealed: Vec::new(),
-            seals: false,
             cache: None,
             connection_reads: Cell::default(),
             flow_reads: Cell::default(),
@@ -177,7 +171,7 @@ impl WorkerState {
     #[inline(always)]
     pub(crate) fn note_snat_read(&self, found: Option<&Found<'_>>) {
         if let Some(cache) = &self.cache {
-            cache.snat_reads.note(found);
+            Reads::note(&cache.snat_reads, found);
         }
     }
 

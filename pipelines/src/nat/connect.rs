@@ -228,8 +228,7 @@ pub(super) fn last_backend(
     service.settings().affinity?;
     let Target::ToService(listener) = request.way else { return None };
     let shared = Lookup { way: Target::ToService(affinity_socket(service, listener)), ..*request };
-    // Versions up to 0.5.1 have left an entry for each port.
-    [&shared, request].into_iter().find_map(|lookup| state.connections.last(lookup, state.tick))
+    state.connections.last(&shared, state.tick)
 }
 
 /// Restarts the affinity of the clients that have an open connection to a VIP on a LAN. As with

@@ -234,13 +234,6 @@ fn match_outbound_error(
     Some((error, find_outbound(state, &lookup)?.connection))
 }
 
-/// Does nothing and is kept for compatibility: replies to SNAT connections arrive through the
-/// host's kernel, never by the underlay.
-#[doc(hidden)]
-pub fn enter<T: Trace>(_: &mut WorkerState, _: &Tables, _: &Origin<'_>, _: &mut Packet) -> Step {
-    Continue(())
-}
-
 /// Reverses SNAT for an inbound packet, and forwards it to the endpoint. Packets without a
 /// connection continue to heddle itself.
 #[inline(never)]

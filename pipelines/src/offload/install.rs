@@ -15,7 +15,7 @@ use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::{Devices, Obstacle};
-use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS};
 use super::neighbors;
 use super::observed::is_selected;
 use super::opposite::{opposite, opposite_of};
@@ -450,7 +450,7 @@ impl Installer {
         // queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
-        let mut flags = TRACKED;
+        let mut flags = 0;
         if !decision.matched.has_ports() {
             flags |= required_ephemeral_port(state, tables, devices, &decision).flags();
         }
@@ -484,7 +484,7 @@ impl Installer {
             return;
         }
         if let Some(request) = self.table.get(&request.matched)
-            && self.table.insert_reply(&decision, request, TRACKED)
+            && self.table.insert_reply(&decision, request, 0)
         {
             devices.take_slot(from);
             neighbors::insert(self.table.neighbors(), tables, devices, &decision);

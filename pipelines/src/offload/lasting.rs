@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use dataplane::flows::{Admission, Decision, Fields};
 use dataplane::time::Nanos;
 
-use super::flags::TRACKED;
 use super::opposite::opposite;
 use super::sample::Context;
 use crate::tables::conntrack::{Meter, probe};
@@ -58,7 +57,7 @@ fn install_direction(context: &mut Context<'_>, fields: Fields, meter: Meter) ->
         && decision.matched.has_ports()
         && devices.has_free_slot(table, from)
         && table.find_connection(&fields).is_none()
-        && table.insert(&decision, Admission::AfterBacklog, TRACKED);
+        && table.insert(&decision, Admission::AfterBacklog, 0);
     if !is_inserted {
         return None;
     }

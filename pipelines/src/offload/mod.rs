@@ -29,7 +29,6 @@ mod devices;
 mod index;
 mod install;
 mod lasting;
-mod migrate;
 mod neighbors;
 mod observed;
 mod opposite;
@@ -44,22 +43,18 @@ mod wildcard;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
-pub use migrate::rebuild_connections;
 pub use outage::Outage;
 pub use probe::Prober;
 pub use scope::Scope;
 pub use sweep::Sweeper;
 
-/// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). The values 2, 8 and 16 are
-/// reserved, since release 713f164 used them.
+/// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). Flows of version 0.6.0 have
+/// the value 32 too.
 mod flags {
     /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since
     /// seen a newer packet.
     pub(super) const STALE_EVENTS: u64 = 1;
     pub(super) const SWEPT_AS_RETIRED: u64 = 4;
-    /// The flow's connection was already in conntrack when the flow was installed, so an upgrade
-    /// need not rebuild it.
-    pub(super) const TRACKED: u64 = 32;
     /// The service flow matches ephemeral client ports even if backends have them.
     /// The tc programs read this flag.
     pub(super) const EPHEMERAL_CLIENTS: u64 = 64;

@@ -17,7 +17,7 @@ use dataplane::wire::protocol::TCP;
 
 use super::acl_rows::Verdicts;
 use super::devices::Devices;
-use super::flags::{EPHEMERAL_CLIENTS, NEEDS_EPHEMERAL_PORT, ONLY_ACLS, TRACKED};
+use super::flags::{EPHEMERAL_CLIENTS, NEEDS_EPHEMERAL_PORT, ONLY_ACLS};
 use super::opposite::opposite;
 use super::probe::Prober;
 use crate::acl::{self, FixedVerdict};
@@ -113,7 +113,7 @@ impl<'a> Context<'a> {
         let mut sockets = request.matched.sockets().into_iter().chain(request.result.sockets());
         let has_return_path =
             sockets.any(|socket| connections.has_return_path(socket.ip().into(), *tick));
-        if has_return_path { TRACKED | NEEDS_EPHEMERAL_PORT } else { TRACKED }
+        if has_return_path { NEEDS_EPHEMERAL_PORT } else { 0 }
     }
 
     /// Whether a flow would match any ports, if its ends had no ACLs.

@@ -13,7 +13,6 @@ use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 
 use super::acl_rows::{AclRows, Verdicts};
-use super::flags::TRACKED;
 use super::lasting::LastingConnections;
 use super::published::{PublishedRows, PublishedSample, may_be_published};
 use super::sample::{Context, Sample};
@@ -197,7 +196,7 @@ impl ServiceFlows {
             let tracked = ServiceFlow::PublishedTracked { row, selector: selector.into() };
             for kind in [tracked, ServiceFlow::PublishedLookup { row, backends }] {
                 if !table.has_service_flow(&flow.matched, kind)
-                    && !table.insert_service_flow(flow, kind, TRACKED)
+                    && !table.insert_service_flow(flow, kind, 0)
                 {
                     return None;
                 }

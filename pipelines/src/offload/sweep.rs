@@ -16,7 +16,6 @@ use dataplane::wire::ethernet::TAG_LEN;
 use super::devices::Devices;
 use super::flags::{STALE_EVENTS, SWEPT_AS_RETIRED};
 use super::index::Index;
-use super::migrate;
 use super::outage::{LEASE_NS, Outage};
 use super::probe::{Prober, required_ephemeral_port};
 use super::sample::Context;
@@ -147,10 +146,11 @@ impl Sweeper {
         self.services.service_table()
     }
 
-    /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now`
-    /// is the workers' time.
-    pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
-        migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
+    /// Revokes the template flows and service flows that a previous process has left.
+    pub fn retire_templates(&self) {
+        for entry in self.table.entries().filter(|entry| entry.decision().matched.is_template()) {
+            entry.retire();
+        }
     }
 
     /// Prepares a table change: syncs conntrack with the offloaded flows in `scope`, and revokes

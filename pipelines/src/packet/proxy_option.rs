@@ -40,7 +40,6 @@ pub struct ProxyOption {
 
 /// The network of a client that is an endpoint. Subnets can overlap, so an address does not tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum ClientNetwork {
     /// A network that only the proxy's host has.
     Local(SegmentId),

@@ -29,7 +29,6 @@ pub struct LogWriter {
 
 /// The evaluation of a flow at one endpoint.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Event {
     /// The [`LogWriter::id`].
     pub writer: u64,
@@ -51,7 +50,6 @@ pub struct Event {
 
 /// What the rules say of a flow. The default is that none matches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct Judgement {
     /// The index of the rule that decides.
     pub rule: Option<u32>,

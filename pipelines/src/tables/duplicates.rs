@@ -61,7 +61,6 @@ pub struct DuplicateRecord {
 
 /// An ARP or neighbour discovery message by which a machine on a LAN says that it has an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct IpClaim {
     /// The network.
     pub segment: SegmentId,

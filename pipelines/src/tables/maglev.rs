@@ -170,7 +170,7 @@ mod tests {
         ring.slot_owners().collect()
     }
 
-    /// The Maglev table as release 713f164 builds it, which later releases must match so that all
+    /// The Maglev table in its plain form, which every release must match so that all
     /// hosts choose the same backend.
     fn reference_table(candidates: &[Candidate]) -> Vec<u16> {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();

@@ -97,13 +97,11 @@ pub struct Service {
     conn_counts: Box<[AtomicU32]>,
 }
 
-/// What a service has beyond the released [`Settings`].
+/// What a service has beyond the [`Settings`] that its connections keep.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Options {
     /// Whether external backends get the packets without NAT.
     pub routes_directly: bool,
-    /// Whether the backends take turns, instead of [`Settings::balance`].
-    pub is_round_robin: bool,
     /// The port under which all ports of the service keep a client's affinity.
     pub affinity_port: Option<u16>,
     /// The counters of the backends that have any, sorted by the backend's socket.
@@ -126,7 +124,7 @@ pub struct Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
     /// The load-balancing algorithm.
-    pub balance: Balance,
+    pub algorithm: Algorithm,
     /// The session affinity timeout; `None` turns affinity off.
     pub affinity: Option<IdleTimeout>,
     /// The idle timeout of connections.
@@ -138,20 +136,22 @@ pub struct Settings {
 impl Settings {
     /// The default settings for a protocol.
     pub const fn of(protocol: u8) -> Self {
-        let balance = Balance::Maglev;
+        let algorithm = Algorithm::Maglev;
         let idle = IdleTimeout::of(protocol);
-        Self { balance, affinity: None, idle, masquerade: false }
+        Self { algorithm, affinity: None, idle, masquerade: false }
     }
 }
 
 /// The algorithm that selects a backend for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Balance {
+pub enum Algorithm {
     /// Consistent hashing of the client's and the service's address and port.
     #[default]
     Maglev,
     /// The backend with the fewest connections from this host, relative to its weight.
     LeastConnections,
+    /// The backends in turn, each as often as its weight says.
+    RoundRobin,
 }
 
 impl Listener {
@@ -379,13 +379,15 @@ impl Service {
         };
         let conn_counts = backends.iter().map(|_| AtomicU32::new(0)).collect();
         let shares_maglev_table = same_backends.is_some();
+        let round_robin =
+            (settings.algorithm == Algorithm::RoundRobin).then(|| RoundRobin::new(&backends));
         Self {
             backends,
             settings,
             first: 0,
             extra_ports: 0,
             options: Options::default(),
-            round_robin: None,
+            round_robin,
             maglev,
             shares_maglev_table,
             conn_counts,
@@ -426,8 +428,7 @@ impl Service {
     /// Sets all options.
     #[must_use]
     pub fn with_options(self, options: Options) -> Self {
-        let round_robin = options.is_round_robin.then(|| RoundRobin::new(&self.backends));
-        Self { options, round_robin, ..self }
+        Self { options, ..self }
     }
 
     /// The service's options.
@@ -550,9 +551,9 @@ mod tests {
         let socket = |host, port| Socket { address: Address::v4([10, 0, 9, host]), port };
         let backend =
             |host| Backend { socket: socket(host, 80), station: MacAddr::default(), weight: 1 };
-        for balance in [Balance::Maglev, Balance::LeastConnections] {
+        for algorithm in [Algorithm::Maglev, Algorithm::LeastConnections] {
             let settings =
-                Settings { balance, affinity: Some(IdleTimeout::TCP), ..Settings::of(6) };
+                Settings { algorithm, affinity: Some(IdleTimeout::TCP), ..Settings::of(6) };
             let host_a = Service::new((10..20).map(backend).collect(), settings);
             let host_b = Service::new((10..20).rev().map(backend).collect(), settings);
             for client in 100..200 {

@@ -59,8 +59,6 @@ pub struct DirectEgress {
     pub addresses: Vec<Address>,
     /// The next hops of external destinations.
     pub hops: Arc<NextHops>,
-    /// Unused, and kept for compatibility: the host's kernel does all masquerading.
-    pub masquerades: bool,
     /// Whether direct server return is on: replies to clients that entered at another host leave by
     /// this port.
     pub returns: bool,

@@ -29,7 +29,7 @@ pub(crate) use pipelines::tables::policy::{Direction, Policy, Rule, Rules};
 pub(crate) use pipelines::tables::published::{Frontend, Published};
 pub(crate) use pipelines::tables::rate_limit::RateLimiter;
 pub(crate) use pipelines::tables::routes::{Routes, Subnet};
-pub(crate) use pipelines::tables::services::{Backend, Balance, Service, Services, Settings};
+pub(crate) use pipelines::tables::services::{Algorithm, Backend, Service, Services, Settings};
 pub(crate) use pipelines::tables::snat::KernelEgress;
 pub(crate) use pipelines::tables::{Bars, Identity, Port, Role, Tables};
 pub(crate) use rtrb::RingBuffer;

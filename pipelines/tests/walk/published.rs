@@ -259,8 +259,8 @@ fn ingress_host_sends_icmp_too_big_for_packets_above_the_tunnel_mtu() {
 fn set_direct_return(tables: &mut Tables, hop: Option<MacAddr>) {
     let addresses = [VTEP, VTEP6].map(|address| ip(address).into()).into();
     let hops = Arc::new(NextHops::new([((ip("0.0.0.0"), 0), hop), ((ip("::"), 0), hop)]));
-    let (underlay, station, masquerades, returns) = (UNDERLAY, UNDERLAY_MAC, false, true);
-    let direct_egress = DirectEgress { underlay, station, addresses, hops, masquerades, returns };
+    let (underlay, station, returns) = (UNDERLAY, UNDERLAY_MAC, true);
+    let direct_egress = DirectEgress { underlay, station, addresses, hops, returns };
     tables.direct = Some(Arc::new(direct_egress));
 }
 

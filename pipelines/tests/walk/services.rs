@@ -296,7 +296,7 @@ fn session_affinity_keeps_a_client_on_its_backend() {
 #[test]
 fn least_connections_balances_by_connection_count_and_weight() {
     let (listener, maglev) = service(VIPS[0], TCP, &[(1, 1), (2, 2)]);
-    let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
+    let settings = Settings { algorithm: Algorithm::LeastConnections, ..maglev.settings() };
     let service = with_settings(&maglev, settings);
     let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
     let mut connect_all = |ports: std::ops::Range<u16>| {

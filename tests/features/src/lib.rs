@@ -1,2 +1,2 @@
 //! This crate has no code. Cargo unifies the features in its manifest with those of the other
-//! default members. `cargo build -p control`, `cargo install` and the package do not have them.
+//! default members. `cargo build -p heddle`, `cargo install` and the package do not have them.

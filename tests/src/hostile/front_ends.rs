@@ -123,7 +123,10 @@ impl Objects {
             (object.spec.name.clone(), (object.spec.network.clone(), object.addresses.clone()))
         });
         let services = model.services.values().map(|service| &service.spec).map(|spec| {
-            (spec.name.clone(), spec.backends.iter().map(|backend| backend.place.clone()).collect())
+            (
+                spec.name.clone(),
+                spec.backends.iter().map(|backend| backend.target.clone()).collect(),
+            )
         });
         Self {
             networks: networks.collect(),

@@ -15,7 +15,7 @@ use forwarder::{Counts, Faults, Forwarder, Shaper};
 pub struct Bench<'a, N> {
     /// Runs a shell script on the tester and returns its output. It panics if the script fails.
     pub shell: &'a dyn Fn(&str) -> String,
-    /// The start of the command: `heddle perf gen` with the two cards.
+    /// The start of the command: `heddle gen` with the two cards.
     pub command: String,
     /// A directory on the tester.
     pub directory: String,

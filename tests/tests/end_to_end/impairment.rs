@@ -14,7 +14,7 @@ fn check(check: impl FnOnce(&Bench<'_, Container>)) {
     let cables = Cables::new(1);
     check(&Bench {
         shell: &|script| cables.tester.sh(script),
-        command: format!("{} perf gen {CARDS}", heddle().display()),
+        command: format!("{} gen {CARDS}", heddle().display()),
         directory: cables.lab.directory().display().to_string(),
         rate: 10_000,
         device: &cables.device,

@@ -20,7 +20,7 @@ fn measurement(document: &Document, quantity: &str) -> f64 {
     entry.unwrap_or_else(|| panic!("{quantity}: {document}")).values[0]
 }
 
-/// A testbed, and the arguments of `heddle perf gen` for sending from `a` to `b`.
+/// A testbed, and the arguments of `heddle gen` for sending from `a` to `b`.
 struct Generator {
     testbed: Testbed,
     arguments: String,

@@ -3,7 +3,7 @@
 use cluster::ipam::allocator::Usage;
 use cluster::{Backup, Recovered, Rotated};
 use daemon::hot_restart::Report;
-use daemon::{Kind, Migrated, Reloaded, SwarmServices, SwarmStatus};
+use daemon::{Kind, Reloaded, SwarmServices, SwarmStatus};
 use diagnostics::explain::{Explanation, Question};
 use serde_json::{Value, json};
 
@@ -184,15 +184,10 @@ fn process_routes() -> Vec<Operation> {
     let upgrade_summary =
         "Replace the daemon with a new process without packet loss. Requires root.";
     let secrets_summary = "Get the keys of all security associations. Requires root.";
-    let migrate_summary =
-        "Move an upgraded host's networks from `heddle-out` to their own devices.";
     let check_summary = "Check that a new endpoint would get its addresses in a network.";
     vec![
         Operation::new("post", "/v1/networks/{name}/check-addresses", check_summary)
             .errors(&[404, 409, 503]),
-        Operation::new("post", "/v1/migrate-networks", migrate_summary)
-            .returns(response::<Migrated>())
-            .errors(&[500]),
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),

@@ -61,7 +61,6 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get observe/summary",
     "get capture?port=all&count=0",
     "post reload",
-    "post migrate-networks",
     "post cluster/init",
     "get cluster",
     r#"post cluster/token {"role": "worker", "rotate": true}"#,

@@ -138,8 +138,8 @@ fn checked_ports(switch: &Switch, service: &Service) -> Vec<CheckedPort> {
     let ports = BTreeSet::from_iter(service.ports.iter().map(|listener| listener.port));
     let pairs = ports.into_iter().flat_map(|port| backends().map(move |backend| (port, backend)));
     let to_row = |(port, (backend, status)): (u16, (&service::Backend, &BackendStatus))| {
-        let checked_port = switch.health_at(service, &backend.place, *status, Some(port))?.1?;
-        let (service, backend) = (spec.name.clone(), backend.place.to_string());
+        let checked_port = switch.health_at(service, &backend.target, *status, Some(port))?.1?;
+        let (service, backend) = (spec.name.clone(), backend.target.to_string());
         Some(CheckedPort { service, backend, port, checked_port })
     };
     pairs.filter_map(to_row).collect()
@@ -436,25 +436,25 @@ fn backend_rows(
     let weighted_backends =
         model.weighted_backends_at(service, Some((v4, port.port))).zip(&service.standings);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
-        let resolved = model.backend(segment, &backend.place, (v4, port.port));
+        let resolved = model.backend(segment, &backend.target, (v4, port.port));
         let resolved = resolved.filter(|_| service.spec.backend_network.is_none());
-        let external = model.external_backend(service, &backend.place, (v4, port.port));
+        let external = model.external_backend(service, &backend.target, (v4, port.port));
         let target = resolved.map(|(address, _)| address).or(external.map(|(address, _)| address));
         let is_remote = resolved.is_some_and(|(_, owner)| owner.endpoint.is_none());
         if is_remote && published.is_some_and(|published| published.is_local) {
             return None;
         }
         // Skip a backend that exists but has no address of this row's IP version.
-        if target.is_none() && model.address_owner(segment, &backend.place).is_some() {
+        if target.is_none() && model.address_owner(segment, &backend.target).is_some() {
             return None;
         }
         let has_other_version = |path: model::ExternalPath<'_>| path.address.is_ipv4() != v4;
-        let path = model.external_path(service, &backend.place);
+        let path = model.external_path(service, &backend.target);
         if path.is_some_and(|path| path.is_ok_and(has_other_version)) {
             return None;
         }
         // A backend given by a DNS alias gets no row: the endpoints with that alias have their own.
-        if target.is_none() && !model.with_alias(segment, &backend.place).is_empty() {
+        if target.is_none() && !model.with_alias(segment, &backend.target).is_empty() {
             return None;
         }
         let drain_time = status.drains_since.map(|since| since_epoch().saturating_sub(since));
@@ -464,20 +464,20 @@ fn backend_rows(
             state => state.name(),
         };
         Some(Backend {
-            backend: backend.place.to_string(),
+            backend: backend.target.to_string(),
             address: target,
             weight,
             state: state.to_owned(),
             draining_for: drain_time.map(|time| time.as_secs()),
             health: switch
-                .health_at(service, &backend.place, status, Some(port.port))
+                .health_at(service, &backend.target, status, Some(port.port))
                 .map(|it| it.0),
             connections: 0,
         })
     };
     let removed_rows = service.removed.iter().filter_map(|(place, since)| {
         let state = service::State::Draining;
-        let spec = service::Backend { place: place.clone(), weight: 0, state };
+        let spec = service::Backend { weight: 0, state, ..service::Backend::new(place.clone()) };
         let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
         row((&spec, BackendEligibility::Old, 0), status).filter(|row| row.address.is_some())
     });

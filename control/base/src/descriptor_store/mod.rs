@@ -31,7 +31,6 @@ use manager::Request;
 
 /// What a group of descriptors is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// The queues of an endpoint's device or of a parent.
     Port,

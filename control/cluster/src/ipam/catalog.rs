@@ -39,7 +39,6 @@ pub const FLOATING_VERSION: u32 = 5;
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
-#[non_exhaustive]
 pub struct ClusterSettings {
     /// Whether only managers may create, change and remove networks, services and ports that all
     /// hosts publish.
@@ -48,7 +47,6 @@ pub struct ClusterSettings {
 
 /// A service that belongs to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ServiceDefinition {
     /// The service's name.
     pub name: String,
@@ -71,7 +69,6 @@ pub struct ServiceDefinition {
 
 /// A service or node of a Docker swarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct SwarmObject {
     /// The swarm's ID.
     pub swarm: String,
@@ -82,7 +79,6 @@ pub struct SwarmObject {
 /// A change of the catalog. If the object's revision is not the `expected` one, the managers refuse
 /// it with [`AllocError::NotHeld`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum CatalogChange {
     /// Creates or replaces a service. It takes over the ports that a host holds for the same name.
     PutService {
@@ -136,7 +132,6 @@ pub enum CatalogChange {
 
 /// An object of the catalog, as hosts receive it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum CatalogEntry {
     /// The definition of a cluster-wide service.
     Service(ServiceDefinition),
@@ -174,8 +169,8 @@ pub(crate) struct Catalog {
 
 impl ServiceDefinition {
     /// Parses the service's configuration.
-    pub fn parse(&self) -> Result<config::Service, Vec<Problem>> {
-        config::Service::from_other(serde_json::from_str(&self.body).unwrap_or_default())
+    pub fn parse(&self) -> Result<config::ServiceConfig, Vec<Problem>> {
+        config::ServiceConfig::from_other(serde_json::from_str(&self.body).unwrap_or_default())
     }
 }
 

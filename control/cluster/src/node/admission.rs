@@ -27,12 +27,12 @@ pub(crate) struct JoinRequest {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) underlay: Vec<IpAddr>,
-    /// The protocol version for managers that do not know `max_version`.
+    /// The lowest protocol version that the host supports.
     #[serde(default = "default_version")]
     pub(crate) version: u32,
-    /// The highest protocol version that the host supports. Hosts of versions 1 and 2 omit it.
+    /// The highest protocol version that the host supports.
     #[serde(default)]
-    pub(crate) max_version: Option<u32>,
+    pub(crate) max_version: u32,
 }
 
 /// A host's ID, role and certificates, as the managers issue them.
@@ -87,8 +87,7 @@ pub(crate) fn certified_key(
     Ok(certified)
 }
 
-/// Creates the signer of this host's records. Its chain has the cluster and identity certificates;
-/// earlier releases read only the first.
+/// Creates the signer of this host's records. Its chain has the cluster and identity certificates.
 pub(crate) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &to_pem(self_signed_certificate(identity));
     Ok(RecordSigner::new(chain, &*identity.certified.key)?)

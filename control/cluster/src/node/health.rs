@@ -22,7 +22,6 @@ const MAX_QUERIED_WORKERS: usize = 16;
 /// The state of this host's membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Health {
     /// Why this host does not perform its role, or why it has left its cluster.
     pub problem: Option<String>,
@@ -36,7 +35,6 @@ pub struct Health {
 
 /// A member, as seen from this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct MemberHealth {
     /// The host's name.
     pub name: String,
@@ -48,7 +46,7 @@ pub struct MemberHealth {
     pub is_manager: bool,
     /// Whether it is a Raft voter.
     pub is_voter: bool,
-    /// Its response; null if it was not queried, has not answered, or runs an earlier release.
+    /// Its response; null if it was not queried, or has not answered.
     pub contact: Option<Probe>,
     /// Why it could not be queried at its advertised address.
     pub error: Option<String>,
@@ -56,7 +54,6 @@ pub struct MemberHealth {
 
 /// What a query of another member has shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct Probe {
     /// The address at which it has answered.
     pub reached_at: SocketAddr,
@@ -95,10 +92,7 @@ impl Health {
             let replies = direct_result.into_iter().chain(results.iter().map(|(_, reply)| reply));
             let member_reply =
                 replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
-            // A member of an earlier release refuses the status request, which shows that it is
-            // reachable and so is no error.
             let error = direct_result.and_then(|result| result.as_ref().err());
-            let error = error.filter(|error| !is_from_earlier_release(error));
             MemberHealth {
                 name: member.name.clone(),
                 address: member.address,
@@ -130,13 +124,6 @@ async fn query_member(
         (identity, Probe { reached_at: address, seen_as, clock_offset_ms })
     });
     (host, contact)
-}
-
-fn is_from_earlier_release(error: &RpcError) -> bool {
-    match error {
-        RpcError::Refused(reason) => reason.starts_with("unknown request"),
-        other => matches!(other, RpcError::Elsewhere(_)),
-    }
 }
 
 fn difference_ms(time: Duration, other: Duration) -> i64 {

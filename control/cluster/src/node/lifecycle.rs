@@ -30,7 +30,7 @@ use crate::raft::view::View;
 use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::{ALPN_PROTOCOL, ManagerClient};
 use crate::state::members::Change;
-use crate::state::version::{LEGACY_JOIN_VERSION, VERSION};
+use crate::state::version::{MIN_VERSION, VERSION};
 use crate::{HostId, Role};
 
 use listeners::{Listeners, bind_gossip, bind_rpc};
@@ -105,8 +105,8 @@ impl LocalNode {
             name,
             address,
             underlay,
-            version: LEGACY_JOIN_VERSION,
-            max_version: Some(VERSION),
+            version: MIN_VERSION,
+            max_version: VERSION,
         };
         let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
         let (admission, manager) = managers.call_mutating(JOIN_PATH, &request).await?;

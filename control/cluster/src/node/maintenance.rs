@@ -26,7 +26,6 @@ pub struct Backup {
 
 /// The result of a recovery.
 #[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct Recovered {
     /// The new epoch.
     pub epoch: u32,
@@ -36,7 +35,6 @@ pub struct Recovered {
 
 /// The result of a CA rotation.
 #[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]
-#[non_exhaustive]
 pub struct Rotated {
     /// The fingerprint of the new CA's certificate.
     pub authority: Fingerprint,
@@ -46,7 +44,6 @@ pub struct Rotated {
 
 /// Why a backup, a recovery or a CA rotation has failed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum MaintenanceError {
     /// An error that any admin command can have, such as unreachable managers.
     #[error(transparent)]

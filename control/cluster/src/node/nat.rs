@@ -57,7 +57,6 @@ impl RpcHandler {
         (view.members.get(&own).map(|member| member.address), others.collect())
     }
 
-    /// A member of an earlier version does not connect back, and so finds no fault.
     async fn is_reachable_from(&self, host: HostId, address: SocketAddr) -> Option<bool> {
         let seen_as = self.member_rpc.status(host, address).await.ok()?.seen_as;
         if is_local_address(seen_as.to_canonical()) {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
-use config::{Fingerprint, Peer};
+use config::{Fingerprint, PeerConfig};
 use keys::identity::fingerprint;
 use rustls::pki_types::CertificateDer;
 use serde::Serialize;
@@ -33,6 +33,7 @@ use crate::records::replica::ReplicaStore;
 use crate::rpc::paths::*;
 use crate::rpc::{Response, RpcError};
 use crate::state::members::{Change, Member, addresses};
+use crate::state::version::MIN_VERSION;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
@@ -215,9 +216,13 @@ impl Manager {
     ) -> Result<Admission, RpcError> {
         let role = self.machine.state().roster.role_for(&request.secret);
         let role = role.ok_or_else(|| RpcError::refused(BAD_TOKEN_MESSAGE))?;
-        let JoinRequest { secret, name, address, underlay, version, max_version } = request;
-        let accepted_version = self.machine.state().roster.max_member_version();
-        let version = max_version.map_or(version, |max| max.min(accepted_version));
+        let JoinRequest { secret, name, address, underlay, max_version, .. } = request;
+        if max_version < MIN_VERSION {
+            return Err(RpcError::refused(
+                "this cluster needs heddle 0.6.0 or later: upgrade first",
+            ));
+        }
+        let version = max_version.min(self.machine.state().roster.max_member_version());
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;
@@ -418,7 +423,7 @@ fn encode_response(response: &impl Serialize) -> Response {
 /// Checks that a member's name, addresses and fingerprint form a valid `[[peer]]` configuration for
 /// other hosts.
 pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
-    Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
+    PeerConfig::from_json(member.as_peer()).map(drop).map_err(|problems| {
         RpcError::Refused(format!(
             "the host is not valid as a peer: {}",
             base::join_errors(&problems)

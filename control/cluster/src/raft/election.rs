@@ -28,8 +28,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// from the previous pre-vote.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 const LEADER_VETO_TIMEOUT: Duration = Duration::from_millis(300);
-/// After this long without a heartbeat, a follower starts an election without a pre-vote, since
-/// managers of the first release lack pre-votes.
+/// After this long without a heartbeat, a follower starts an election without a pre-vote, so that
+/// pre-votes that keep failing cannot leave the cluster without a leader.
 const FORCED_ELECTION_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
 
 /// A Raft pre-vote request: asks whether the receiver would vote for the sender. The response is a

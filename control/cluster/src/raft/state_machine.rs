@@ -16,7 +16,6 @@ use super::log_store::{Error, LogStore, Snapshot};
 use super::types::{Entry, LogId, RaftTypes, StorageError};
 use super::view::{Revision, Update, View};
 use crate::HostId;
-use crate::state::catalog::CATALOG_VERSION;
 use crate::state::{Reply, State};
 
 type Membership = StoredMembership<HostId, BasicNode>;
@@ -109,10 +108,7 @@ impl StateMachine {
                 }
                 let mut view =
                     View { present: Some(present), presence, stays, ..self.latest_view().clone() };
-                // A host without the catalog would take the seal for a network.
-                let has_catalog =
-                    view.members.get(&host).is_some_and(|member| member.version >= CATALOG_VERSION);
-                let seal = view.seal.take().filter(|_| has_catalog);
+                let seal = view.seal.take();
                 let is_known_view = |old: &&View| known.is_whole && old.revision == known.general;
                 let mut update = match self.recent_views.borrow().iter().find(is_known_view) {
                     Some(base) => view.changes_since(base),

@@ -19,7 +19,6 @@ use crate::{HostId, Role};
 
 /// Why a member may not make a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum Denial {
     /// The cluster leaves all changes to managers.
     #[error(

@@ -26,11 +26,12 @@ use super::{RaftOperation, Request};
 use crate::HostId;
 use crate::ipam::allocator::AllocRequest;
 
-/// This build's protocol version. It interoperates with all earlier ones.
+/// This build's protocol version.
 pub const VERSION: u32 = if cfg!(feature = "next") { 7 } else { 6 };
 
-/// The version that a joining host states to managers of versions 1 and 2. Both accept it.
-pub(crate) const LEGACY_JOIN_VERSION: u32 = 2;
+/// The oldest version that a host can run beside this build: that of heddle 0.6.0. The stored state
+/// of a cluster may have older members, whose versions rise as they start this build.
+pub const MIN_VERSION: u32 = 5;
 
 /// The version since which hosts know the network keys of [`has_version_3_keys`]. An older host
 /// cannot join a network that has one.
@@ -39,9 +40,6 @@ pub const NETWORK_KEYS_VERSION: u32 = 3;
 /// The version since which hosts parse all forms of access rules, and know the key `fragment`. An
 /// older host would keep a network's previous settings.
 const RULE_SYNTAX_VERSION: u32 = 4;
-
-/// The version since which a host with `failover_hosts` tells the others what it can serve.
-pub const FAILOVER_NOTICES_VERSION: u32 = 5;
 
 /// The version since which the managers record which worker has created a network or a service.
 pub const CREATORS_VERSION: u32 = 6;
@@ -57,6 +55,15 @@ pub(crate) const CA_ROTATION_VERSION: u32 = 2;
 pub(crate) fn version_to_report(entry: &Member, members: &BTreeMap<HostId, Member>) -> u32 {
     let oldest = members.values().map(|member| member.version).min().unwrap_or(entry.version);
     oldest.saturating_add(1).max(entry.version).min(VERSION)
+}
+
+/// The names of the members that hold a cluster below [`MIN_VERSION`]. The others only wait for
+/// these.
+pub fn outdated_members(members: &BTreeMap<HostId, Member>) -> Vec<&str> {
+    let oldest = members.values().map(|member| member.version).min();
+    let is_outdated =
+        |member: &&Member| member.version < MIN_VERSION && Some(member.version) == oldest;
+    members.values().filter(is_outdated).map(|member| &*member.name).collect()
 }
 
 /// The protocol version that introduced a command. A new command gets a higher one than all before.

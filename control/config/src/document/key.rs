@@ -186,8 +186,8 @@ impl<T> Key<T> {
         value.unwrap_or_else(|| panic!("`{}` is declared without a valid default", self.spec.name))
     }
 
-    /// `value`, unless it is the default. A key that an earlier version rejects uses this in its
-    /// `json` clause, so that this version's objects still load there.
+    /// `value`, unless it is the default. A new key uses this in its `json` clause, so that the
+    /// previous release still reads the objects that do not use the key.
     pub(crate) fn unless_default(&self, value: T) -> Option<T>
     where
         T: PartialEq,

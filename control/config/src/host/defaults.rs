@@ -74,7 +74,7 @@ const VERSIONED_KEYS: [VersionedKey; 7] = [
         key: HostKeys::await_first_check,
         since: Defaults::V0_6,
         effect: "a backend serves once it has passed a health check",
-        applies: |file| has_engine(file) || file.services.iter().any(|it| it.spec.health.is_some()),
+        applies: |file| has_engine(file) || file.services.iter().any(|it| it.health.is_some()),
     },
     VersionedKey {
         key: HostKeys::answer_any_address,

@@ -23,7 +23,6 @@ const MAX_WORKERS: usize = 255;
 
 /// The keys of `[host]`, with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HostConfig {
     /// This host's name as other hosts see it; `None` is the kernel's host name.
     pub name: Option<String>,
@@ -93,7 +92,6 @@ pub enum Offload {
 
 /// The implementation of ESP's ciphers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Crypto {
     /// heddle's choice, which is AWS-LC.
     Auto,

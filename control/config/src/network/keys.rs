@@ -240,7 +240,7 @@ fn lan_parent(network: &NetworkConfig) -> Option<&Parent> {
     network.parent.as_ref().filter(|_| network.is_on_lan())
 }
 
-/// `None` if there is no such subnet, since older versions of heddle reject the key.
+/// `None` if there is no such subnet.
 fn subnets_without_gateway(network: &NetworkConfig) -> Option<Vec<String>> {
     let subnets = network.subnets.iter().filter(|subnet| subnet.gateway.is_none());
     let prefixes = text::strings(subnets.map(|subnet| subnet.prefix));

@@ -5,7 +5,7 @@ pub(crate) mod keys;
 pub(crate) mod mac;
 pub(crate) mod overlay;
 pub(crate) mod parent;
-pub(crate) mod queries;
+mod queries;
 pub(crate) mod routing;
 pub(crate) mod subnet;
 
@@ -36,7 +36,6 @@ const MAX_SUBNETS: usize = 16;
 
 /// The keys of a network, with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NetworkConfig {
     /// The network's name, which is unique among networks.
     pub name: String,
@@ -132,8 +131,6 @@ impl Default for NetworkConfig {
         Fields::read_defaults(&NETWORK, Self::read_keys)
     }
 }
-
-queries::impl_queries!(NetworkConfig);
 
 impl NetworkConfig {
     /// Whether a port may have `address` although the network has no subnet of its IP version. The

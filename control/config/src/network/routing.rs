@@ -8,7 +8,6 @@ use crate::document::{Fields, keywords};
 
 /// How external hosts reach a network's endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum GatewayMode {
     /// Endpoints are reachable only through the host's published ports.
     #[default]

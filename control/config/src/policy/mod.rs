@@ -2,7 +2,6 @@
 //! rules apply.
 
 mod domain;
-pub(crate) mod released;
 pub(crate) mod rule;
 mod statement;
 mod subject;
@@ -17,14 +16,13 @@ use crate::document::{Fields, Format, Key, keywords};
 use crate::schema::shape::Shape;
 
 pub use domain::Domain;
-pub use rule::{AccessRule, Direction, RuleError, protocol_word};
+pub use rule::{AccessRule, BadRule, Direction, RuleError, protocol_word};
 pub(crate) use statement::Statement;
 pub use subject::{Selection, Subject, Zone};
 
 /// The rules of one endpoint or network, with their settings. An endpoint takes a setting that is
 /// `None` from its network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Policy {
     /// `acl`. The first rule that matches a flow decides.
     pub rules: Option<Vec<AccessRule>>,
@@ -38,7 +36,6 @@ pub struct Policy {
 
 /// What a list of rules was written for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Scope {
     /// A plain name is that of a heddle endpoint, service or network.
     #[default]
@@ -79,7 +76,7 @@ impl Policy {
         *self == Self::default()
     }
 
-    /// Whether it uses only what version 0.3.0 had: addresses, and names of heddle's objects.
+    /// Whether it has no settings, and its rules have only addresses and names of heddle's objects.
     pub fn is_basic(&self) -> bool {
         self.scope == Scope::Endpoint
             && self.is_audit.is_none()
@@ -112,7 +109,7 @@ impl Policy {
     }
 }
 
-/// Whether the value of a key `acl` has a form that versions before 0.5.0 refuse.
+/// Whether the value of a key `acl` has a form that needs cluster protocol 4.
 pub fn has_extended_syntax(acl: &Value) -> bool {
     match acl {
         Value::String(text) => statement::has_extended_syntax(text),

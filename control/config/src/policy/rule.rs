@@ -5,16 +5,15 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use dataplane::wire::protocol;
+use ipnet::IpNet;
 use thiserror::Error;
 
 use super::MAX_RULES;
-use super::released::BadRule;
 use super::statement::Statement;
 use super::subject::Subject;
 
 /// An access rule. A field that is `None` matches everything.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AccessRule {
     /// Whether matching flows are allowed.
     pub allows: bool,
@@ -34,7 +33,6 @@ pub struct AccessRule {
 
 /// Which end initiates a flow, as seen from the endpoint that applies a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Direction {
     /// The other end.
     In,
@@ -55,9 +53,30 @@ impl Direction {
     }
 }
 
+/// A syntax error in an access rule.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum BadRule {
+    #[error("a rule must begin with `allow`, `deny` or `reject`, not `{0}`")]
+    Verdict(String),
+    #[error("`{0}` is neither a protocol nor `from`, `to` or `port`")]
+    Word(String),
+    #[error("`{0}` appears twice")]
+    Twice(&'static str),
+    #[error("`{0}` needs a value")]
+    Missing(&'static str),
+    #[error("`{0}` is neither an address, a prefix nor a name")]
+    Who(String),
+    #[error("{0} has host bits set; did you mean {1}?")]
+    Prefix(IpNet, IpNet),
+    #[error("`{0}` is neither a port from 1 to 65535 nor a range such as 8000-8099")]
+    Port(String),
+    #[error("`{0}` has no ports: `port` applies only to tcp, udp and sctp")]
+    NoPorts(String),
+}
+
 /// A mistake in an access rule.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum RuleError {
     /// The words do not form a rule.
     #[error(transparent)]
@@ -115,7 +134,7 @@ impl AccessRule {
         self.direction.or(implied.filter(|_| is_of_endpoint))
     }
 
-    /// Whether version 0.3.0 could express it.
+    /// Whether it allows or denies by addresses and plain names alone.
     pub(super) fn is_basic(&self) -> bool {
         !self.rejects && self.direction.is_none() && self.subjects().all(Subject::is_basic)
     }
@@ -182,6 +201,64 @@ impl fmt::Display for AccessRule {
             None => Ok(()),
             Some(ports) if ports.start() == ports.end() => write!(f, " port {}", ports.start()),
             Some(ports) => write!(f, " port {}-{}", ports.start(), ports.end()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn acl_rules_round_trip_through_their_canonical_form() {
+        for (text, canonical) in [
+            ("deny tcp port 25 to any", "deny tcp to any port 25"),
+            ("allow any", "allow any"),
+            ("DENY Tcp To ANY PORT 25", "deny tcp to any port 25"),
+            ("deny ANY from Web-1", "deny any from Web-1"),
+            ("allow", "allow any"),
+            ("allow  udp port 53 to 10.0.9.1", "allow udp to 10.0.9.1 port 53"),
+            ("deny from web-1", "deny any from web-1"),
+            (
+                "allow sctp from fd00::/64 to db port 8000-8099",
+                "allow sctp from fd00::/64 to db port 8000-8099",
+            ),
+            ("allow 47 from 10.0.0.0/8", "allow 47 from 10.0.0.0/8"),
+            ("allow icmpv6", "allow icmp"),
+        ] {
+            let rule: AccessRule = text.parse().unwrap();
+            assert_eq!(rule.to_string(), canonical);
+            assert_eq!(canonical.parse(), Ok(rule));
+        }
+    }
+
+    #[test]
+    fn malformed_acl_rules_get_specific_errors() {
+        let error = |text: &str| match text.parse::<AccessRule>() {
+            Err(RuleError::Syntax(error)) => error,
+            other => panic!("{text}: {other:?}"),
+        };
+        assert_eq!(error("permit any"), BadRule::Verdict("permit".to_owned()));
+        assert_eq!(error(""), BadRule::Verdict(String::new()));
+        assert_eq!(error("deny tpc"), BadRule::Word("tpc".to_owned()));
+        assert_eq!(error("deny tcp at any"), BadRule::Word("at".to_owned()));
+        assert_eq!(error("deny tcp to"), BadRule::Missing("to"));
+        assert_eq!(error("deny from a from b"), BadRule::Twice("from"));
+        assert_eq!(error("deny to a/b"), BadRule::Who("a/b".to_owned()));
+        assert!(matches!(error("deny to 10.0.9.1/24"), BadRule::Prefix(..)));
+        for port in ["0", "65536", "9-8", "http", "1-"] {
+            assert_eq!(error(&format!("deny tcp port {port}")), BadRule::Port(port.to_owned()));
+        }
+        assert_eq!(error("deny icmp port 1"), BadRule::NoPorts("icmp".to_owned()));
+        assert_eq!(error("deny port 1"), BadRule::NoPorts("any".to_owned()));
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_arbitrary_text_does_not_panic(text: String) {
+            let _ = text.parse::<AccessRule>();
         }
     }
 }

@@ -7,8 +7,7 @@ use std::ops::RangeInclusive;
 
 use dataplane::wire::protocol;
 
-use super::released::BadRule;
-use super::rule::{AccessRule, Direction, PROTOCOLS, RuleError, protocol_word};
+use super::rule::{AccessRule, BadRule, Direction, PROTOCOLS, RuleError, protocol_word};
 use super::subject::Subject;
 
 type Ports = RangeInclusive<u16>;
@@ -180,7 +179,7 @@ impl Statement {
     }
 }
 
-/// Whether valid rules have a form that versions before 0.5.0 refuse.
+/// Whether valid rules have a form that needs cluster protocol 4.
 pub(super) fn has_extended_syntax(text: &str) -> bool {
     let is_extended = |words: &String| {
         let has_all =
@@ -254,8 +253,7 @@ fn take_list<'t>(
     Ok(items)
 }
 
-/// Whether a line belongs to the statement before it. After `from` or `to`, `reject` is a name, as
-/// in versions before 0.5.0.
+/// Whether a line belongs to the statement before it. After `from` or `to`, `reject` is a name.
 fn continues(statement: &str, line: &str) -> bool {
     match line.split_whitespace().next().and_then(verdict) {
         Some(Verdict::Allow | Verdict::Deny) => false,

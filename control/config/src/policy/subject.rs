@@ -9,14 +9,12 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
 use super::domain::Domain;
-use super::released::BadRule;
-use super::rule::RuleError;
+use super::rule::{BadRule, RuleError};
 use crate::container::{is_engine_name, label_alias};
 use crate::document::values::is_name;
 
 /// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Subject {
     /// Any address. In an endpoint's rule, `from any` and `to any` also select the direction.
     Any,
@@ -35,7 +33,6 @@ pub enum Subject {
 
 /// A class of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Zone {
     /// The addresses of this host, with the gateways of its networks.
     Host,
@@ -47,7 +44,6 @@ pub enum Zone {
 
 /// A set of containers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Selection {
     /// `service:[PROJECT/]NAME`.
     Service {

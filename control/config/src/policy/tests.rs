@@ -2,16 +2,16 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::{Port, Rule};
+use crate::PortConfig;
 
 fn canonical(text: &str) -> Vec<String> {
     AccessRule::parse_list(text).unwrap().iter().map(ToString::to_string).collect()
 }
 
-fn port(acl: &str, scope: &str) -> Result<Port, String> {
+fn port(acl: &str, scope: &str) -> Result<PortConfig, String> {
     let body =
         json!({ "name": "a", "network": "n", "kind": "memory", "acl": acl, "acl_scope": scope });
-    Port::from_json(body).map_err(|problems| problems[0].to_string())
+    PortConfig::from_json(body).map_err(|problems| problems[0].to_string())
 }
 
 #[test]
@@ -126,14 +126,6 @@ fn a_wildcard_matches_only_whole_labels_below_its_domain() {
     assert_eq!(names.map(|name| domain.matches(name)), [true, true, false, false, false]);
 }
 
-#[test]
-fn the_released_field_never_allows_more_than_the_policy() {
-    let rules = "allow to @host; allow in udp; deny tcp from container:x; allow any";
-    let acl = port(rules, "endpoint").unwrap().acl;
-    let expected = ["deny tcp from any", "allow any"].map(|rule| rule.parse().unwrap());
-    assert_eq!(acl.unwrap(), expected);
-}
-
 proptest! {
     #[test]
     fn any_parsed_rule_parses_back(
@@ -162,7 +154,6 @@ fn reject_is_a_verdict_unless_a_rule_lacks_its_subject() {
     let expected = [(true, "allow tcp".to_owned()), (false, "reject out any".to_owned())];
     assert_eq!(canonical("allow tcp\nREJECT out"), expected);
     assert_eq!(canonical("allow tcp to\nreject"), [(true, "allow tcp to reject".to_owned())]);
-    assert!("reject any".parse::<Rule>().is_err());
 }
 
 #[test]

@@ -13,7 +13,6 @@ use crate::schema::shape::Shape;
 
 /// A container as its engine describes it, for one of its endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Container {
     /// The names by which rules select it.
     pub names: ContainerNames,
@@ -35,7 +34,6 @@ pub struct Container {
 
 /// The names of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ContainerNames {
     /// Its own name.
     pub name: String,

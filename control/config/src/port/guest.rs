@@ -41,7 +41,6 @@ pub(super) const ACCOUNT: Format<String> =
 
 /// Whether a guest can migrate, and where it is at first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mobility {
     /// It stays on this host.
     Fixed,

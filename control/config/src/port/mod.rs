@@ -38,7 +38,6 @@ use crate::underlay::peer::read_site_subnets;
 
 /// The keys of a port, with all defaults filled in that don't depend on other objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PortConfig {
     /// The name of the port's network.
     pub network: String,

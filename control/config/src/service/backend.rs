@@ -14,50 +14,40 @@ use crate::document::{Fields, Format, Node, integer, keys, keywords, serialize_w
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// The endpoint or address that receives the connections.
-    #[doc(alias = "target")]
-    pub place: BackendTarget,
+    pub target: BackendTarget,
     /// The relative weight; with zero, the backend gets no new connections.
     pub weight: u16,
     /// The administrative state.
     pub state: State,
-}
-
-/// All keys of a backend, of which the released [`Backend`] cannot hold `backup` and `check`.
-pub(crate) struct BackendConfig {
-    pub(super) backend: Backend,
-    pub(super) is_backup: bool,
-    pub(super) is_checked: bool,
+    /// Whether it gets new connections only while no other backend can.
+    pub is_backup: bool,
+    /// Whether the service's health check applies to it.
+    pub is_checked: bool,
 }
 
 keys! {
     pub(super) const BACKEND: "backends", with_short_form: SOCKET_ADDRESS;
-    struct BackendKeys for config: BackendConfig;
+    struct BackendKeys for backend: Backend;
 
     /// Name of an endpoint on any host. Use either this or `address`.
-    endpoint: String = NAME, json: config.backend.place.endpoint();
+    endpoint: String = NAME, json: backend.target.endpoint();
     /// The address of an endpoint or of [another machine](services.md#external-backends), with an
     /// optional port that overrides `target`.
     address: BackendTarget = BACKEND_ADDRESS,
-        json: config.backend.place.endpoint().is_none().then(|| config.backend.place.to_string());
+        json: backend.target.endpoint().is_none().then(|| backend.target.to_string());
     /// Relative weight. A backend with weight 0 gets no new connections.
-    weight: u16 = integer!(0, 1000), default: 1, json: config.backend.weight;
+    weight: u16 = integer!(0, 1000), default: 1, json: backend.weight;
     /// Administrative state. active: serves all connections; draining: serves only its existing
     /// connections; down: serves none.
-    state: State = State::FORMAT, default: "active", json: config.backend.state;
+    state: State = State::FORMAT, default: "active", json: backend.state;
     /// The backend gets new connections only while no backend without this key can.
-    backup: bool = BOOLEAN, default: false, json: Self::backup.unless_default(config.is_backup);
+    backup: bool = BOOLEAN, default: false, json: Self::backup.unless_default(backend.is_backup);
 
     /// With false, `health` does not apply to the backend, which always counts as up.
-    check: bool = BOOLEAN, default: true, json: Self::check.unless_default(config.is_checked);
+    check: bool = BOOLEAN, default: true, json: Self::check.unless_default(backend.is_checked);
 }
 
-serialize_with!(Backend, Backend::to_json);
-
-impl Backend {
-    fn to_json(&self) -> serde_json::Value {
-        BackendConfig { backend: self.clone(), is_backup: false, is_checked: true }.to_json()
-    }
-}
+serialize_with!(Backend, BackendKeys::to_json);
 
 const BACKEND_ADDRESS: Format<BackendTarget> = Format::new(SOCKET_ADDRESS, |node| {
     values::parse(node, "an address such as \"10.0.9.66\" or \"10.0.9.66:8000\"")
@@ -93,7 +83,12 @@ pub enum BackendTarget {
 #[error("`{0}` is not an IP address with an optional port")]
 pub struct BadBackendTarget(String);
 
-impl BackendConfig {
+impl Backend {
+    /// An active backend with the default keys.
+    pub fn new(target: BackendTarget) -> Self {
+        Self { target, weight: 1, state: State::Active, is_backup: false, is_checked: true }
+    }
+
     /// Converts `"192.0.2.13:8080"` to the equivalent table.
     pub(super) fn expand_short_form(node: &Node) -> Result<Option<Node>, ValueError> {
         let Some(text) = node.as_str() else { return Ok(None) };
@@ -105,10 +100,6 @@ impl BackendConfig {
             ));
         }
         Ok(Some(Node::from_json(serde_json::json!({ "address": text }))))
-    }
-
-    pub(super) fn to_json(&self) -> serde_json::Value {
-        BackendKeys::to_json(self)
     }
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
@@ -123,11 +114,7 @@ impl BackendConfig {
         } else if !fields.has("endpoint") && !fields.has("address") {
             fields.report_missing("endpoint", "the name of an endpoint, or else an `address`");
         }
-        Some(Self {
-            backend: Backend { place: endpoint.xor(address)?, weight, state },
-            is_backup,
-            is_checked,
-        })
+        Some(Self { target: endpoint.xor(address)?, weight, state, is_backup, is_checked })
     }
 }
 

@@ -23,7 +23,8 @@ const TIMEOUT_RANGE: RangeInclusive<Interval> =
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct BalancingPolicy {
     /// The load-balancing algorithm.
-    pub balance: Balance,
+    #[serde(rename = "balance")]
+    pub algorithm: Algorithm,
     /// Session affinity.
     #[serde(serialize_with = "text::serialize")]
     pub affinity: Affinity,
@@ -36,34 +37,13 @@ pub struct BalancingPolicy {
 
 /// The algorithm that selects a backend for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Balance {
+pub enum Algorithm {
     /// A consistent hash of the source and destination addresses and ports.
     #[default]
     Maglev,
     /// The backend with the fewest connections from this host.
     LeastConnections,
     /// Maglev among the backends on this host, if there are any.
-    LocalFirst,
-}
-
-impl fmt::Display for Balance {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&Algorithm::from(*self), f)
-    }
-}
-
-serialize_with!(Balance, ToString::to_string);
-
-/// All values of `balance`, of which the released [`Balance`] lacks round robin.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum Algorithm {
-    /// As [`Balance::Maglev`].
-    #[default]
-    Maglev,
-    /// As [`Balance::LeastConnections`].
-    LeastConnections,
-    /// As [`Balance::LocalFirst`].
     LocalFirst,
     /// The backends in turn, each as often as its weight says.
     RoundRobin,
@@ -75,27 +55,6 @@ keywords!(Algorithm {
     "local_first" => LocalFirst,
     "round_robin" => RoundRobin,
 });
-
-impl From<Balance> for Algorithm {
-    fn from(balance: Balance) -> Self {
-        match balance {
-            Balance::Maglev => Self::Maglev,
-            Balance::LeastConnections => Self::LeastConnections,
-            Balance::LocalFirst => Self::LocalFirst,
-        }
-    }
-}
-
-impl Algorithm {
-    /// The released algorithm that spreads connections most alike.
-    pub(super) const fn nearest_balance(self) -> Balance {
-        match self {
-            Self::Maglev | Self::RoundRobin => Balance::Maglev,
-            Self::LeastConnections => Balance::LeastConnections,
-            Self::LocalFirst => Balance::LocalFirst,
-        }
-    }
-}
 
 /// The timeout of session affinity by client address; `None` disables affinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -141,9 +100,9 @@ const IDLE_TIMEOUT: Format<Interval> = Format::new(DURATION, |node| {
 });
 
 impl BalancingPolicy {
-    pub(super) fn read(fields: &mut Fields<'_>, algorithm: Algorithm) -> Self {
+    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
         Self {
-            balance: algorithm.nearest_balance(),
+            algorithm: fields.get(ServiceKeys::balance),
             affinity: fields.get(ServiceKeys::affinity),
             idle: fields.table(ServiceKeys::idle, Idle::read).unwrap_or_default(),
             masquerade: fields.get(ServiceKeys::masquerade),

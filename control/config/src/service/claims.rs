@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::Service;
+use super::ServiceConfig;
 use super::listener::Listener;
 
 /// The host address on which a port is published; `None` reserves the port on all addresses.
@@ -37,7 +37,7 @@ struct ShareablePort {
 }
 
 impl ShareablePort {
-    fn of(service: &Service, listener: Listener) -> Option<Self> {
+    fn of(service: &ServiceConfig, listener: Listener) -> Option<Self> {
         let published = listener.published.filter(|published| !published.is_local)?;
         Some(Self {
             owner: service.host.clone()?,
@@ -50,7 +50,7 @@ impl ShareablePort {
 
 impl PortClaims {
     /// Like [`Self::conflict`] for one of `service`'s listeners, but permits a shared port.
-    pub fn conflict_for(&self, service: &Service, listener: Listener) -> Option<(u16, &str)> {
+    pub fn conflict_for(&self, service: &ServiceConfig, listener: Listener) -> Option<(u16, &str)> {
         let sharers = ShareablePort::of(service, listener).and_then(|port| self.sharers.get(&port));
         if sharers.is_some_and(|sharers| !sharers.contains_key(&service.network)) {
             return None;
@@ -59,7 +59,7 @@ impl PortClaims {
     }
 
     /// Claims the published ports of a service that has no [conflict](Self::conflict_for).
-    pub fn insert_service(&mut self, service: &Service) {
+    pub fn insert_service(&mut self, service: &ServiceConfig) {
         let title = service.title();
         for &listener in &service.ports {
             self.insert(listener, &title);
@@ -72,7 +72,7 @@ impl PortClaims {
 
     /// Releases the published ports of a service that was inserted. A shared port stays claimed by
     /// its other services.
-    pub(crate) fn remove_service(&mut self, service: &Service) {
+    pub(crate) fn remove_service(&mut self, service: &ServiceConfig) {
         for &listener in &service.ports {
             self.remove(listener);
             let Some(port) = ShareablePort::of(service, listener) else { continue };

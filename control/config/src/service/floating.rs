@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use base::hash::fnv1a;
 use serde_json::Value;
@@ -24,7 +23,6 @@ const FIRST_USER_PORT: u16 = 1024;
 
 /// The addresses on the hosts' LAN that one host of the cluster holds for a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Floating {
     /// The addresses.
     pub addresses: Vec<IpAddr>,
@@ -34,7 +32,6 @@ pub struct Floating {
 
 /// Ports at which a service answers at a floating address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FloatingPorts {
     /// The floating address.
     pub address: IpAddr,
@@ -162,7 +159,7 @@ impl ServiceConfig {
     /// Removes the floating addresses, and stops publishing the ports that are only there.
     pub fn remove_floating(&mut self) {
         let floating = std::mem::take(&mut self.floating);
-        self.spec_mut().unpublish(|listener| floating.socket_of(*listener).is_some());
+        self.unpublish(|listener| floating.socket_of(*listener).is_some());
     }
 
     /// Gives each port the mesh port that it has in an `old` definition, so that its connections go
@@ -192,7 +189,7 @@ impl ServiceConfig {
             first_ports.extend(port.map(|port| ((listener.protocol, port), socket.port())));
         }
         self.floating.first_ports = first_ports;
-        Arc::make_mut(&mut self.spec).ports = listeners;
+        self.ports = listeners;
     }
 }
 

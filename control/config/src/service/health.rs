@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use serde::Serialize;
 use serde_json::Value;
 
 use super::payload::{HEX, HEX_PATTERN, Payload, TEXT};
@@ -29,26 +28,8 @@ pub struct Health {
     pub fall: u32,
     /// The port to check, if it differs from the port that the backend serves.
     pub port: Option<u16>,
-}
-
-/// A type of health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(tag = "check", content = "path", rename_all = "snake_case")]
-pub enum Check {
-    /// Passes if a TCP connection is accepted.
-    Tcp,
-    /// Passes unless a UDP datagram is refused.
-    Udp,
-    /// Passes if a request for this path returns status 2xx or 3xx.
-    Http(String),
-}
-
-/// The keys of a health check that the released [`Health`] cannot hold.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct HealthOptions {
-    /// Whether an HTTP check uses TLS.
-    pub uses_tls: bool,
+    /// The request path of an HTTP check.
+    pub path: Option<String>,
     /// The `Host` header of an HTTP check, and its TLS server name.
     pub host: Option<String>,
     /// The HTTP status codes that pass; if empty, 2xx and 3xx do.
@@ -63,9 +44,23 @@ pub struct HealthOptions {
     pub on_failure: OnFailure,
 }
 
+/// A type of health check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    /// Passes if a TCP connection is accepted.
+    Tcp,
+    /// Passes unless a UDP datagram is refused.
+    Udp,
+    /// Passes if a request returns an accepted status.
+    Http,
+    /// The same over TLS.
+    Https,
+}
+
+keywords!(Check { "tcp" => Tcp, "udp" => Udp, "http" => Http, "https" => Https });
+
 /// What happens to the TCP connections of a backend that fails its check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum OnFailure {
     /// They are reset.
     #[default]
@@ -76,65 +71,48 @@ pub enum OnFailure {
 
 keywords!(OnFailure { "reset" => Reset, "drain" => Drain });
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CheckKind {
-    Tcp,
-    Udp,
-    Http,
-    Https,
-}
-
-keywords!(CheckKind { "tcp" => Tcp, "udp" => Udp, "http" => Http, "https" => Https });
-
-/// All keys of a health check.
-pub(crate) struct HealthConfig {
-    pub(super) rule: Health,
-    pub(super) options: HealthOptions,
-}
-
 keys! {
     pub(super) const HEALTH: "health";
-    struct HealthKeys for health: HealthConfig;
+    struct HealthKeys for health: Health;
 
     /// Type of check. tcp: the backend accepts a connection; udp: it does not refuse a datagram;
     /// http: it responds with status 2xx or 3xx; https: the same over TLS, with any certificate.
-    check: CheckKind = CheckKind::FORMAT, required: "one of tcp, udp, http, https",
-        json: health.kind().keyword();
+    check: Check = Check::FORMAT, required: "one of tcp, udp, http, https",
+        json: health.check;
     /// Time between checks, from 100ms to 1h.
-    interval: Interval = CHECK_DURATION, default: "2s", json: health.rule.interval.to_string();
+    interval: Interval = CHECK_DURATION, default: "2s", json: health.interval.to_string();
     /// Timeout of one check.
-    timeout: Interval = CHECK_DURATION, default: "1s", json: health.rule.timeout.to_string();
+    timeout: Interval = CHECK_DURATION, default: "1s", json: health.timeout.to_string();
     /// Consecutive successful checks after which a backend is up.
-    rise: u32 = integer!(1, 100), default: 2, json: health.rule.rise;
+    rise: u32 = integer!(1, 100), default: 2, json: health.rise;
     /// Consecutive failed checks after which a backend is down.
-    fall: u32 = integer!(1, 100), default: 3, json: health.rule.fall;
+    fall: u32 = integer!(1, 100), default: 3, json: health.fall;
     /// Request path of an http or https check.
-    path: String = HTTP_PATH, default: "/",
-        json: if let Check::Http(path) = &health.rule.check { Some(path) } else { None };
+    path: String = HTTP_PATH, default: "/", json: health.path;
     /// Its `Host` header and TLS server name; the backend's address by default.
-    host: String = HTTP_HOST, json: health.options.host;
+    host: String = HTTP_HOST, json: health.host;
     /// The status codes, or ranges of them, that pass instead of 2xx and 3xx.
-    status: RangeInclusive<u16> = list(&STATUS_RANGE), json: statuses_json(&health.options.statuses);
+    status: RangeInclusive<u16> = list(&STATUS_RANGE), json: statuses_json(&health.statuses);
     /// Text that a tcp or udp check sends.
-    send: Payload = TEXT, json: health.options.request.as_ref().and_then(Payload::text);
+    send: Payload = TEXT, json: health.request.as_ref().and_then(Payload::text);
     /// Instead of `send`, bytes as hexadecimal digits.
-    send_hex: Payload = HEX, json: health.options.request.as_ref().and_then(Payload::hex);
+    send_hex: Payload = HEX, json: health.request.as_ref().and_then(Payload::hex);
     /// Text that the first 16 KiB of the reply must contain; with HTTP, in the body.
-    expect: Payload = TEXT, json: health.options.reply.as_ref().and_then(Payload::text);
+    expect: Payload = TEXT, json: health.reply.as_ref().and_then(Payload::text);
     /// Instead of `expect`, the first bytes of a tcp or udp check's reply, with x for any digit.
-    expect_hex: Payload = HEX_PATTERN, json: health.options.reply.as_ref().and_then(Payload::hex);
+    expect_hex: Payload = HEX_PATTERN, json: health.reply.as_ref().and_then(Payload::hex);
     /// Port to check, if it differs from the port that the backend serves.
-    port: u16 = PORT_NUMBER, json: health.rule.port;
+    port: u16 = PORT_NUMBER, json: health.port;
     /// Check [each of the service's ports](services.md#health-checks) by itself, instead of only
     /// the first.
     each_port: bool = BOOLEAN, default: false,
-        json: Self::each_port.unless_default(health.options.each_port);
+        json: Self::each_port.unless_default(health.each_port);
     /// Whether the TCP connections of a backend that is down are reset, or go on until they end.
     on_failure: OnFailure = OnFailure::FORMAT, default: "reset",
-        json: Self::on_failure.unless_default(health.options.on_failure);
+        json: Self::on_failure.unless_default(health.on_failure);
 }
 
-serialize_with!(Health, Health::to_json);
+serialize_with!(Health, HealthKeys::to_json);
 
 const STATUS_RANGE: Format<RangeInclusive<u16>> = Format::new(
     Shape::AnyOf(&[
@@ -190,16 +168,16 @@ const HTTP_PATH: Format<String> =
         })
     });
 
-impl HealthConfig {
+impl Health {
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let kind = fields.explicit(HealthKeys::check);
         let path = fields.explicit(HealthKeys::path);
         match kind {
-            Some(CheckKind::Tcp | CheckKind::Udp) => {
+            Some(Check::Tcp | Check::Udp) => {
                 let keys = ["path", "host", "status"];
                 fields.forbid(&keys, "with another type of check", "with check = \"http\"");
             }
-            Some(CheckKind::Http | CheckKind::Https) => {
+            Some(Check::Http | Check::Https) => {
                 let keys = ["send", "send_hex", "expect_hex"];
                 fields.forbid(&keys, "with an HTTP check", "with check = \"tcp\" or \"udp\"");
             }
@@ -214,34 +192,6 @@ impl HealthConfig {
         let rise = fields.get(HealthKeys::rise);
         let fall = fields.get(HealthKeys::fall);
         let port = fields.explicit(HealthKeys::port);
-        let options = HealthOptions::read(fields, kind == Some(CheckKind::Https));
-        let check = match kind? {
-            CheckKind::Tcp => Check::Tcp,
-            CheckKind::Udp => Check::Udp,
-            CheckKind::Http | CheckKind::Https => {
-                Check::Http(path.unwrap_or_else(|| HealthKeys::path.default()))
-            }
-        };
-        let rule = Health { check, interval, timeout, rise, fall, port };
-        fields.values_are_valid().then_some(Self { rule, options })
-    }
-
-    pub(super) fn to_json(&self) -> Value {
-        HealthKeys::to_json(self)
-    }
-
-    fn kind(&self) -> CheckKind {
-        match self.rule.check {
-            Check::Tcp => CheckKind::Tcp,
-            Check::Udp => CheckKind::Udp,
-            Check::Http(_) if self.options.uses_tls => CheckKind::Https,
-            Check::Http(_) => CheckKind::Http,
-        }
-    }
-}
-
-impl HealthOptions {
-    fn read(fields: &mut Fields<'_>, uses_tls: bool) -> Self {
         let mut read_either = |text: Key<Payload>, hex: Key<Payload>| {
             let [text_name, hex_name] = [text.spec.name, hex.spec.name];
             if fields.has(text_name) {
@@ -255,27 +205,28 @@ impl HealthOptions {
         if each_port {
             fields.forbid(&["port"], "with `each_port`", "for one check of all ports");
         }
-        Self {
-            uses_tls,
+        let is_http = matches!(kind, Some(Check::Http | Check::Https));
+        let health = Self {
+            check: kind.unwrap_or(Check::Tcp),
+            interval,
+            timeout,
+            rise,
+            fall,
+            port,
+            path: is_http.then(|| path.unwrap_or_else(|| HealthKeys::path.default())),
             host: fields.explicit(HealthKeys::host),
             statuses: fields.list(HealthKeys::status),
             request,
             reply,
             each_port,
             on_failure: fields.get(HealthKeys::on_failure),
-        }
+        };
+        fields.values_are_valid().then_some(health)
     }
 
     /// Whether an HTTP status code passes the check.
     pub fn accepts_status(&self, status: u16) -> bool {
         let is_listed = self.statuses.iter().any(|range| range.contains(&status));
         is_listed || self.statuses.is_empty() && (200..=399).contains(&status)
-    }
-}
-
-impl Health {
-    /// Serializes the health check for an API body.
-    pub fn to_json(&self) -> Value {
-        HealthConfig { rule: self.clone(), options: HealthOptions::default() }.to_json()
     }
 }

@@ -35,26 +35,26 @@ keys! {
     /// and the service's published ports answer there. At most 16.
     floating: IpAddr = list(&ADDRESS), json: text::non_empty_list(&service.floating.addresses);
     /// Backends of the service, at most 1000.
-    backends: Table = tables(&BACKEND), default: [], json: service.backends_json();
+    backends: Table = tables(&BACKEND), default: [], json: service.backends;
     /// How long a draining backend keeps its connections.
     drain: Interval = DRAIN_TIMEOUT, default: "30s", json: service.drain.to_string();
     /// Health check of the backends. Without it, all backends are considered up.
-    health: Table = table(&HEALTH), json: service.health_json();
+    health: Table = table(&HEALTH), json: service.health;
     /// Load-balancing algorithm for new connections. maglev: consistent hash of the source and
     /// destination addresses and ports; least_connections: the backend with the fewest connections;
     /// local_first: maglev among the backends on this host, if there are any; round_robin: each
     /// backend in turn, as often as its weight says.
-    balance: Algorithm = Algorithm::FORMAT, default: "maglev", json: service.algorithm;
+    balance: Algorithm = Algorithm::FORMAT, default: "maglev", json: service.balancing.algorithm;
     /// Session affinity: send a client's new connections to the backend that it last used, for the
     /// given duration (3h if omitted).
-    affinity: Affinity = AFFINITY, default: "none", json: service.sharing.affinity.to_string();
+    affinity: Affinity = AFFINITY, default: "none", json: service.balancing.affinity.to_string();
     /// Conntrack idle timeouts, from 4s to 60h.
     idle: Table = table(&IDLE),
-        json: Some(service.sharing.idle).filter(|idle| !Idle::is_default(idle));
+        json: Some(service.balancing.idle).filter(|idle| !Idle::is_default(idle));
     /// SNAT external clients, so that backends see the gateway's address instead of the client's.
     /// At a virtual IP address, it applies only to [external
     /// backends](services.md#external-backends).
-    masquerade: bool = BOOLEAN, default: false, json: service.sharing.masquerade;
+    masquerade: bool = BOOLEAN, default: false, json: service.balancing.masquerade;
     /// How packets reach [external backends](services.md#external-backends). nat: with the
     /// backend's address as their destination; direct: unchanged, to a backend that has the virtual
     /// IP address too.

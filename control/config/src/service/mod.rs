@@ -4,31 +4,30 @@
 mod backend;
 pub(crate) mod balancing;
 mod claims;
-mod config;
 mod floating;
 pub(crate) mod health;
 pub(crate) mod keys;
 mod listener;
 mod payload;
+mod read;
 mod syntax;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use serde_json::Value;
 
 use self::balancing::BalancingPolicy;
 use self::health::Health;
+use self::keys::ServiceKeys;
 use crate::document::{keywords, serialize_with};
 use crate::units::Interval;
 
 pub use self::backend::{Backend, BackendTarget, BadBackendTarget, State};
 pub use self::balancing::Algorithm;
 pub use self::claims::{PortClaims, addresses_overlap, unspecified};
-pub use self::config::{Failover, Forwarding, ServiceConfig};
 pub use self::floating::{Floating, FloatingPorts};
-pub use self::health::{HealthOptions, OnFailure};
+pub use self::health::OnFailure;
 pub use self::listener::{Listener, Published, protocol_name};
 pub use self::payload::Payload;
 pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address, short_port};
@@ -38,7 +37,7 @@ pub const MAX_BACKENDS: usize = 1000;
 
 /// A load-balanced service, reached at virtual IP addresses or by DNS round robin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
+pub struct ServiceConfig {
     /// The service's name, which is unique among services.
     pub name: String,
     /// The cluster host that defines the service; `None` is this host.
@@ -58,7 +57,17 @@ pub struct Service {
     /// The health check; with `None`, all backends count as up.
     pub health: Option<Health>,
     /// The load-balancing policy.
-    pub sharing: BalancingPolicy,
+    pub balancing: BalancingPolicy,
+    /// How packets reach the backends that are not endpoints.
+    pub forwarding: Forwarding,
+    /// What decides which host holds the virtual IP addresses; `None` if this one always does.
+    pub failover: Option<Failover>,
+    /// The name of the backends' network, if that is not the service's.
+    pub backend_network: Option<String>,
+    /// The kernel routing table that has the virtual IP addresses while the service can serve.
+    pub route_table: Option<u8>,
+    /// The addresses at which the published ports answer, on whichever host holds them.
+    pub floating: Floating,
 }
 
 /// What a service's name resolves to.
@@ -73,9 +82,30 @@ pub enum Mode {
 
 keywords!(Mode { "vip" => Vip, "dnsrr" => Dnsrr });
 
-serialize_with!(Service, Service::to_json);
+/// How packets reach the backends that are not endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Forwarding {
+    /// By DNAT, so that replies must pass this host.
+    #[default]
+    Nat,
+    /// By direct routing: only the MAC addresses change.
+    Direct,
+}
 
-impl Service {
+keywords!(Forwarding { "nat" => Nat, "direct" => Direct });
+
+/// What decides which host holds a service's virtual IP addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Failover {
+    /// The host on which keepalived's VRRP instance of this name is the master.
+    Keepalived(String),
+    /// The first of these cluster members that can serve.
+    Hosts(Vec<String>),
+}
+
+serialize_with!(ServiceConfig, ServiceConfig::to_json);
+
+impl ServiceConfig {
     /// Describes the service for error messages, including the host that defines it.
     pub fn title(&self) -> String {
         let host = self.host.as_ref().map_or(String::new(), |host| format!(" of host `{host}`"));
@@ -128,8 +158,18 @@ impl Service {
             && self.is_published()
             && self.backends.len() == 1
             && self.health.is_none()
-            && self.sharing == BalancingPolicy::default()
+            && self.balancing == BalancingPolicy::default()
             && self.ports.iter().all(|port| port.published.is_some())
+    }
+
+    /// Whether any backend is a backup.
+    pub fn has_backups(&self) -> bool {
+        self.backends.iter().any(|backend| backend.is_backup)
+    }
+
+    /// The backend that is listed as `target`.
+    pub fn backend(&self, target: &BackendTarget) -> Option<&Backend> {
+        self.backends.iter().find(|backend| backend.target == *target)
     }
 
     /// Whether heddle allocates the service's virtual IP addresses.
@@ -138,8 +178,45 @@ impl Service {
     }
 
     /// The service as an API body. Another host's service also has the key `host`, which only
-    /// [`Service::from_stored`] accepts.
+    /// [`ServiceConfig::from_stored`] accepts.
     pub fn to_json(&self) -> Value {
-        ServiceConfig::from(Arc::new(self.clone())).to_json()
+        let mut json = ServiceKeys::to_json(self);
+        if let Some(host) = &self.host {
+            json["host"] = host.as_str().into();
+        }
+        json
+    }
+
+    /// The name of the VRRP instance that decides where the virtual IP addresses are.
+    pub fn keepalived_instance(&self) -> Option<&str> {
+        if let Some(Failover::Keepalived(name)) = &self.failover { Some(name) } else { None }
+    }
+
+    /// The cluster members that can hold the virtual IP addresses, in order of preference.
+    pub fn failover_hosts(&self) -> &[String] {
+        if let Some(Failover::Hosts(hosts)) = &self.failover { hosts } else { &[] }
+    }
+
+    /// The name of the network that the backends are in.
+    pub fn network_of_backends(&self) -> &str {
+        self.backend_network.as_ref().unwrap_or(&self.network)
+    }
+
+    /// This service as one of `host`, where `None` is this host.
+    #[must_use]
+    pub fn of_host(mut self, host: Option<&str>) -> Self {
+        self.host = host.map(str::to_owned);
+        self
+    }
+
+    /// The first key that only a service on a LAN can have, if it has one.
+    pub fn lan_key(&self) -> Option<&'static str> {
+        match self.failover {
+            _ if self.forwarding == Forwarding::Direct => Some("forwarding"),
+            Some(Failover::Keepalived(_)) => Some("keepalived"),
+            Some(Failover::Hosts(_)) => Some("failover_hosts"),
+            None if self.route_table.is_some() => Some("route_table"),
+            None => self.backend_network.as_ref().map(|_| "backend_network"),
+        }
     }
 }

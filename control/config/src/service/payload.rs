@@ -9,7 +9,6 @@ const MAX_BYTES: usize = 1024;
 
 /// Bytes that a health check sends or expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Payload {
     /// Text, which may be anywhere in a reply.
     Text(String),

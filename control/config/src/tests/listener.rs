@@ -8,7 +8,8 @@ use super::*;
 use crate::service::{Listener, PortClaims, Published};
 
 fn parse_port(port: &Value) -> Result<Listener, String> {
-    let service = Service::from_json(json!({ "name": "a", "network": "web", "ports": [port] }));
+    let service =
+        ServiceConfig::from_json(json!({ "name": "a", "network": "web", "ports": [port] }));
     service.map(|service| service.ports[0]).map_err(|problems| problems[0].to_string())
 }
 

@@ -19,8 +19,8 @@ use super::*;
 /// A configuration with most keys.
 pub(crate) const FULL_CONFIG: &str = include_str!("full.toml");
 
-pub(crate) fn parse(text: &str) -> Result<Config, Report> {
-    Config::parse(text, "heddle.toml")
+pub(crate) fn parse(text: &str) -> Result<Configuration, Report> {
+    Configuration::parse(text, "heddle.toml")
 }
 
 /// The JSON API body of a bridge network, extended with `keys`.
@@ -86,13 +86,13 @@ fn parses_host_network_and_port_keys() {
     assert_eq!((web.mtu.bytes(), web.mac_limit), (9000, 7));
     assert_eq!(web.ageing, units::Interval::from_secs(120));
     let port = &config.ports[0];
-    let tap = Device::Tap { netns: Netns::Name("web-1".into()), name: "net0".into() };
+    let tap = PortDevice::Tap { netns: Netns::Name("web-1".into()), name: "net0".into() };
     assert_eq!(port.device, tap);
     assert_eq!(port.addresses[0].to_string(), "10.0.9.65/24");
     assert_eq!(port.addresses[1].to_string(), "fd00:9::65");
     assert_eq!(port.mac.unwrap().to_string(), "02:42:0a:00:09:41");
     assert_eq!(port.aliases, ["db", "db.local"]);
-    assert_eq!(port.acl.as_ref().map(Vec::len), Some(2));
+    assert_eq!(port.policy.rules.as_ref().map(Vec::len), Some(2));
     assert_eq!(port.dscp.unwrap().to_string(), "af41");
     assert_eq!(port.limits.storm, Some(units::PacketRate(1000)));
     let packets = Some(units::PacketRate(100_000));
@@ -108,23 +108,26 @@ fn omitted_host_network_and_port_keys_get_their_defaults() {
                 [[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"tap\"\nnetns = \"/run/netns/p\"\n\
                 [[port]]\nnetwork = \"n\"\nname = \"q\"\nkind = \"handover\"\ndevice = \"q\"";
     let config = parse(toml).unwrap();
-    assert_eq!(config.host, Host::default());
+    assert_eq!(config.host, HostConfig::default());
     let network = &config.networks[0];
     assert_eq!(network.subnets[0].gateway.unwrap().to_string(), "10.1.0.1");
     assert!(network.anti_spoof && !network.internal && !network.isolated);
     assert!(network.multicast_snooping);
     assert_eq!((network.mtu.bytes(), network.mac_limit), (1500, 1024));
     let netns = Netns::Path("/run/netns/p".into());
-    assert_eq!(config.ports[0].device, Device::Tap { netns, name: "eth0".into() });
+    assert_eq!(config.ports[0].device, PortDevice::Tap { netns, name: "eth0".into() });
     assert_eq!([&config.ports[0], &config.ports[1]].map(|port| port.reuse), [false, true]);
-    assert_eq!(parse("").unwrap(), Config::default());
+    assert_eq!(parse("").unwrap(), Configuration::default());
 }
 
 #[test]
 fn changed_host_settings_are_reported_as_needing_a_restart() {
     let config =
         parse("[host]\nmemory = \"1GiB\"\ncrypto = \"aws-lc\"\noffload = \"auto\"").unwrap();
-    assert_eq!(Host::default().keys_needing_restart(&config.host), ["host.memory", "host.crypto"]);
+    assert_eq!(
+        HostConfig::default().keys_needing_restart(&config.host),
+        ["host.memory", "host.crypto"]
+    );
 }
 
 #[test]
@@ -144,12 +147,12 @@ fn different_networks_may_use_the_same_addresses() {
 #[test]
 fn api_bodies_are_validated_like_the_configuration_file() {
     let body = json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
-    let problems = Network::from_json(body).unwrap_err();
+    let problems = NetworkConfig::from_json(body).unwrap_err();
     let messages: Vec<String> = problems.iter().map(Problem::to_string).collect();
     assert!(messages[0].contains("subnet: unknown key") && messages[0].contains("`subnets`"));
     assert!(messages[1].starts_with("mtu: wrong type: found float 1.5"), "{messages:?}");
-    assert!(Network::from_json(json!([])).is_err());
-    assert!(Port::from_json(json!({})).unwrap_err().len() == 3);
+    assert!(NetworkConfig::from_json(json!([])).is_err());
+    assert!(PortConfig::from_json(json!({})).unwrap_err().len() == 3);
 }
 
 #[test]

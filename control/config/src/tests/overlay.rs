@@ -39,7 +39,7 @@ fn parses_underlay_peer_overlay_and_remote_endpoint_settings() {
     assert_eq!((underlay.io, underlay.vxlan_port), (Transport::Udp, 8472));
     assert_eq!((underlay.mtu, underlay.udp_checksum), (dataplane::ids::Mtu::new(1400), true));
     let peer = &config.peers[0];
-    assert_eq!((&*peer.name, peer.address), ("host-b", "192.0.2.12".parse().unwrap()));
+    assert_eq!((&*peer.name, peer.address.ip()), ("host-b", "192.0.2.12".parse().ok()));
     assert_eq!(peer.fingerprint.unwrap().0[31], 31);
     let overlay = config.networks[5].overlay.unwrap();
     assert_eq!(overlay.vni, dataplane::ids::Vni::new(5000));
@@ -48,7 +48,7 @@ fn parses_underlay_peer_overlay_and_remote_endpoint_settings() {
     assert_eq!(named_remote.to_string(), "`far-2` on `host-b`");
     assert_eq!(unnamed_remote.to_string(), "10.0.20.71 on `host-b`");
     assert_eq!(named_remote.addresses.len(), 2);
-    assert_eq!(unnamed_remote.station(&config.networks[5]).to_string(), "02:42:0a:00:14:47");
+    assert_eq!(unnamed_remote.mac_in(&config.networks[5]).to_string(), "02:42:0a:00:14:47");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn absent_underlay_and_overlay_keys_get_their_defaults() {
 fn remote_endpoint_mac_defaults_to_one_derived_from_its_ip_address() {
     let mac_of = |remote: &str| {
         let config = parse(&overlay("", "", remote)).unwrap();
-        config.remotes[0].station(&config.networks[0]).to_string()
+        config.remotes[0].mac_in(&config.networks[0]).to_string()
     };
     assert_eq!(mac_of(REMOTE), "02:42:0a:00:09:46");
     assert_eq!(mac_of("address = [\"fd00:9::7\", \"10.0.9.7\"]"), "02:42:0a:00:09:07");
@@ -315,7 +315,6 @@ fn a_peer_has_an_address_a_host_name_or_only_a_fingerprint() {
         body.as_object_mut().unwrap().retain(|_, value| !value.is_null());
         let peer = PeerConfig::from_json(body.clone()).ok()?;
         assert_eq!(peer.to_json(), body);
-        assert_eq!(crate::Peer::from_json(body).is_ok(), peer.address.ip().is_some());
         Some(peer.address)
     };
     assert_eq!(read("192.0.2.12".into()), Some(PeerAddress::Ip([192, 0, 2, 12].into())));

@@ -25,8 +25,8 @@ fn conflict_message(text: &str, key: &str) -> String {
 fn parses_the_device_of_each_kind_of_port() {
     let config = parse(FULL_CONFIG).unwrap();
     let (netns, name) = (Netns::Name("db".to_owned()), "eth0".to_owned());
-    assert_eq!(config.ports[2].device, Device::Veth { netns, name, io: Io::AfXdp });
-    let device = Device::Existing { netns: None, name: "vm0".to_owned(), io: Io::Auto };
+    assert_eq!(config.ports[2].device, PortDevice::Veth { netns, name, io: Io::AfXdp });
+    let device = PortDevice::Existing { netns: None, name: "vm0".to_owned(), io: Io::Auto };
     assert_eq!(config.ports[3].device, device);
     let netns_device = &config.ports[4].device;
     assert_eq!(netns_device.netns(), Some(&Netns::Path("/run/netns/router".into())));
@@ -123,7 +123,10 @@ fn invalid_vlan_ids_and_trunks_are_rejected() {
     assert_invalid("anti_spoof = true\ntrunk = [10]", 14, "anti_spoof", Kind::Conflict);
     let ids: Vec<String> = (1..=4094).map(|vid| vid.to_string()).collect();
     let config = parse(&parent_toml("n", "vlan", &format!("trunk = [{}]", ids.join(",")))).unwrap();
-    assert_eq!(Network::from_json(config.networks[0].to_json()).as_ref(), Ok(&config.networks[0]));
+    assert_eq!(
+        NetworkConfig::from_json(config.networks[0].to_json()).as_ref(),
+        Ok(&config.networks[0])
+    );
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
         [("eth2", "a device not used by port `p`"), ("p", "name is not used by port `p`")]
     {
         let body = json!({ "name": "n", "driver": "bridge", "parent": device });
-        let problems = validator.add_network(&Network::from_json(body).unwrap()).unwrap_err();
+        let problems = validator.add_network(&NetworkConfig::from_json(body).unwrap()).unwrap_err();
         assert!(problems[0].expected.contains(expected), "{problems:?}");
     }
 }

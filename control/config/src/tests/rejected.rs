@@ -239,10 +239,12 @@ fn configuration_can_be_read_from_a_pipe() {
 #[test]
 fn number_of_networks_is_limited() {
     let body = json!({ "name": "n", "driver": "bridge" });
-    let template = Network::from_json(body).unwrap();
+    let template = NetworkConfig::from_json(body).unwrap();
     let mut validator = ObjectValidator::default();
     for number in 0..MAX_OBJECTS {
-        validator.add_network(&Network { name: number.to_string(), ..template.clone() }).unwrap();
+        validator
+            .add_network(&NetworkConfig { name: number.to_string(), ..template.clone() })
+            .unwrap();
     }
     let problems = validator.add_network(&template).unwrap_err();
     assert!(problems[0].to_string().contains("at most 65000 networks"));

@@ -78,18 +78,11 @@ fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
             for port in &configuration.ports {
                 prop_assert_eq!(PortConfig::from_json(port.to_json()), Ok((**port).clone()));
             }
-            let config = Config::from(&configuration);
-            prop_assert_eq!(&Config::from(&Configuration::from(&config)), &config);
-            for network in &config.networks {
-                prop_assert_eq!(Network::from_json(network.to_json()), Ok(network.clone()));
-            }
+            let config = &configuration;
             for remote in &config.remotes {
                 let peer = config.peers.iter().find(|peer| peer.name == remote.peer);
                 let network = config.networks.iter().find(|n| n.name == remote.network);
                 prop_assert!(peer.is_some() && network.is_some_and(|n| n.overlay.is_some()));
-            }
-            for port in &config.ports {
-                prop_assert_eq!(Port::from_json(port.to_json()), Ok(port.clone()));
             }
         }
         Err(report) => {
@@ -127,8 +120,8 @@ proptest! {
             "name": name, "driver": text, "mtu": number, "subnets": [text, number, null],
             "network": name, "kind": text, "reserved": { text: number },
         });
-        prop_assert!(Network::from_json(body.clone()).is_err());
-        prop_assert!(Port::from_json(body).is_err());
+        prop_assert!(NetworkConfig::from_json(body.clone()).is_err());
+        prop_assert!(PortConfig::from_json(body).is_err());
     }
 }
 

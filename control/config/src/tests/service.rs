@@ -31,7 +31,7 @@ fn parses_vip_ports_backends_and_drain() {
         (by_address("10.0.9.66", Some(8000)), 1, State::Active),
         (by_address("10.0.9.67", None), 0, State::Draining),
     ];
-    let backend = |(place, weight, state)| Backend { place, weight, state };
+    let backend = |(target, weight, state)| Backend { weight, state, ..Backend::new(target) };
     assert_eq!(service.backends, backends.map(backend));
     assert_eq!(service.drain.to_string(), "1m");
     // A port can't use the service's VIP.
@@ -83,7 +83,7 @@ fn a_dns_round_robin_service_needs_a_port_only_for_its_health_check() {
     for extra in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
         let service = parse(&dnsrr_config(extra)).unwrap().services.remove(0);
         assert!(service.ports.is_empty() && !service.is_container_port());
-        assert_eq!(Service::from_stored(service.to_json()).unwrap(), *service);
+        assert_eq!(ServiceConfig::from_stored(service.to_json()).unwrap(), *service);
     }
     let without_port = dnsrr_config("health = { check = \"tcp\" }");
     assert_rejected(&without_port, 5, 1, "service[0].ports", Kind::MissingKey);
@@ -115,7 +115,7 @@ fn health_check_keys_have_defaults_and_reject_invalid_values() {
     let tcp = health("check = \"tcp\"");
     assert_eq!((tcp.interval.to_string(), tcp.timeout.to_string()), ("2s".into(), "1s".into()));
     assert_eq!((tcp.rise, tcp.fall, tcp.port), (2, 3, None));
-    assert_eq!(health("check = \"http\"").check, Check::Http("/".to_owned()));
+    assert_eq!(health("check = \"http\"").path.as_deref(), Some("/"));
     assert_eq!(health("check = \"udp\", interval = \"500ms\"").timeout.to_string(), "500ms");
     for (text, key, kind) in [
         ("interval = \"2s\"", "check", Kind::MissingKey),
@@ -153,7 +153,7 @@ fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
     let auto_port = toml.replace("8080", "\"auto\"");
     let service = &parse(&auto_port).unwrap().services[0];
     assert_eq!(published_of(&auto_port), ingress_port(None));
-    assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
+    assert_eq!(ServiceConfig::from_json(service.to_json()).unwrap(), **service);
     parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     // On an overlay, each host would allocate a different published port, so `auto` is allowed only
     // in host mode.
@@ -167,7 +167,7 @@ fn published_ports_work_without_an_underlay_and_cannot_be_shared_by_services() {
 fn two_published_ports_may_have_one_target() {
     let toml = |ports: &str| service(&format!("ports = [{ports}]"));
     let ports = parse(&toml("'8080:80', '9090:80'")).unwrap().services[0].ports.clone();
-    assert!(Service::distinct_listeners(&ports).eq(&ports[..1]));
+    assert!(ServiceConfig::distinct_listeners(&ports).eq(&ports[..1]));
     for ports in ["'8080:80', 80", "'8080:80', 'auto:80'", "'8080:80', '9090-9091:80-81'"] {
         assert_reported(&toml(ports), "each port once");
     }
@@ -182,9 +182,9 @@ fn parses_balance_affinity_and_idle_timeouts() {
     let service = parse(&toml).unwrap().services.remove(0);
     let tcp = Some(Interval::from_secs(3 * 3600));
     let affinity = Affinity(Some(Interval::from_secs(600)));
-    let (balance, idle) = (Balance::LocalFirst, Idle { tcp, udp: None });
-    assert_eq!(service.sharing, BalancingPolicy { balance, affinity, idle, masquerade: false });
-    assert_eq!(Service::from_json(service.to_json()).unwrap(), *service);
+    let (algorithm, idle) = (crate::service::Algorithm::LocalFirst, Idle { tcp, udp: None });
+    assert_eq!(service.balancing, BalancingPolicy { algorithm, affinity, idle, masquerade: false });
+    assert_eq!(ServiceConfig::from_json(service.to_json()).unwrap(), *service);
     for (key, value) in
         [("balance", "\"random\""), ("affinity", "\"cookie\""), ("idle", "{ udp = \"1s\" }")]
     {

@@ -140,7 +140,7 @@ fn dns_upstreams_parse_and_round_trip_through_json() {
         let config = parse(&bridge_toml("web", &dns_line)).unwrap();
         let expected = json!({ "upstreams": upstreams, "loopback": loopback });
         assert_eq!(config.networks[0].dns.to_json(), expected, "{dns_line}");
-        let reparsed = Network::from_json(config.networks[0].to_json()).unwrap();
+        let reparsed = NetworkConfig::from_json(config.networks[0].to_json()).unwrap();
         assert_eq!(reparsed, config.networks[0], "{dns_line}");
     }
 }

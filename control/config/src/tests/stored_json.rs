@@ -23,7 +23,7 @@ fn stored_service_json_round_trips_with_every_key() {
         "drain": "30s", "balance": "least_connections", "affinity": "client_ip 3h",
         "idle": { "tcp": "2h", "udp": "30s" }, "masquerade": true,
     });
-    assert_eq!(Service::from_stored(body.clone()).unwrap().to_json(), body);
+    assert_eq!(ServiceConfig::from_stored(body.clone()).unwrap().to_json(), body);
 }
 
 #[test]
@@ -32,12 +32,12 @@ fn service_json_omits_unset_keys() {
         "name": "web", "network": "front", "mode": "dnsrr", "ports": [], "backends": [],
         "drain": "1s", "balance": "maglev", "affinity": "none", "masquerade": false,
     });
-    assert_eq!(Service::from_json(body.clone()).unwrap().to_json(), body);
+    assert_eq!(ServiceConfig::from_json(body.clone()).unwrap().to_json(), body);
     body["idle"] = json!({ "udp": "4s" });
     body["ports"] = json!([{ "target": 80, "protocol": "tcp" }]);
     body["health"] =
         json!({ "check": "tcp", "interval": "1s", "timeout": "1s", "rise": 2, "fall": 3 });
-    assert_eq!(Service::from_json(body.clone()).unwrap().to_json(), body);
+    assert_eq!(ServiceConfig::from_json(body.clone()).unwrap().to_json(), body);
 }
 
 #[test]

@@ -22,7 +22,6 @@ const MAX_SITE_SUBNETS: usize = 1024;
 
 /// Another host that shares overlay networks with this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerConfig {
     /// The peer's name. It is unique among peers, ports and parent devices, because commands accept
     /// any of these names.
@@ -42,7 +41,6 @@ pub struct PeerConfig {
 
 /// Where a peer is on the underlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerAddress {
     /// At this address.
     Ip(IpAddr),

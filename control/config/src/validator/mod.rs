@@ -29,7 +29,7 @@ use self::problems::{
 use self::shared_vips::VipServices;
 use self::tunnels::TunnelIndex;
 use self::update::Update;
-use crate::service::{PortClaims, Service, protocol_name};
+use crate::service::{PortClaims, protocol_name};
 use crate::{
     Address, Driver, Io, Netns, NetworkConfig, Parent, ParentKind, PeerConfig, PortConfig, Problem,
     Remote, Sa, ServiceConfig, Underlay,
@@ -75,7 +75,7 @@ impl ObjectValidator {
     }
 
     /// Validates a peer against the other objects, and adds it.
-    pub fn add_peer_config(&mut self, peer: &PeerConfig) -> Result<(), Vec<Problem>> {
+    pub fn add_peer(&mut self, peer: &PeerConfig) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
         let port = self.port_names.get(&peer.name).map(|port| format!("port `{port}`"));
         let owner = port.or_else(|| self.describe_parent(&peer.name));
@@ -95,7 +95,7 @@ impl ObjectValidator {
     }
 
     /// Validates a network against the other objects, and adds it.
-    pub fn add_network_config(&mut self, network: &NetworkConfig) -> Result<(), Vec<Problem>> {
+    pub fn add_network(&mut self, network: &NetworkConfig) -> Result<(), Vec<Problem>> {
         let is_taken = self.networks.contains_key(&network.name);
         let mut problems =
             Vec::from_iter(check_name("network", &network.name, is_taken, self.networks.len()));
@@ -120,7 +120,7 @@ impl ObjectValidator {
     }
 
     /// Validates a port against the other objects, and adds it.
-    pub fn add_port_config(&mut self, port: &PortConfig) -> Result<(), Vec<Problem>> {
+    pub fn add_port(&mut self, port: &PortConfig) -> Result<(), Vec<Problem>> {
         let name = &port.name;
         let name_problem =
             check_name("port", name, self.port_names.contains(name), self.port_names.len());
@@ -147,15 +147,15 @@ impl ObjectValidator {
     /// port](PortConfig::standby_port). A remote may have its addresses.
     pub fn add_standby_config(&mut self, guest: &PortConfig) -> Result<(), Vec<Problem>> {
         let remote_owners = std::mem::take(&mut self.ip_owners.remote);
-        let result = self.add_port_config(guest);
+        let result = self.add_port(guest);
         self.ip_owners.remote = remote_owners;
         result?;
         self.remove_port(guest);
-        self.add_port_config(&guest.standby_port())
+        self.add_port(&guest.standby_port())
     }
 
     /// Validates a service against the other objects, and adds it. Its backends need not exist yet.
-    pub fn add_service_config(&mut self, service: &ServiceConfig) -> Result<(), Vec<Problem>> {
+    pub fn add_service(&mut self, service: &ServiceConfig) -> Result<(), Vec<Problem>> {
         let is_taken = self.services.contains(&service.name);
         let mut problems =
             Vec::from_iter(check_name("service", &service.name, is_taken, self.services.len()));
@@ -210,12 +210,12 @@ impl ObjectValidator {
         match update {
             Update::Peer { old, new } => {
                 old.iter().for_each(|old| self.tunnels.remove_peer(old));
-                let result = new.as_ref().map_or(Ok(()), |new| self.add_peer_config(new));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_peer(new));
                 result.inspect_err(|_| old.iter().for_each(|old| self.tunnels.insert_peer(old)))
             }
             Update::Endpoint { old, new } => {
                 old.iter().for_each(|old| self.remove_port(old));
-                let result = new.as_ref().map_or(Ok(()), |new| self.add_port_config(new));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_port(new));
                 result.inspect_err(|_| old.iter().for_each(|old| self.insert_port(old)))
             }
             Update::Remote { old, new } => {
@@ -225,7 +225,7 @@ impl ObjectValidator {
             }
             Update::Service { old, new } => {
                 old.iter().for_each(|old| self.remove_service(old));
-                let result = new.as_ref().map_or(Ok(()), |new| self.add_service_config(new));
+                let result = new.as_ref().map_or(Ok(()), |new| self.add_service(new));
                 result.inspect_err(|_| old.iter().for_each(|old| self.insert_service(old)))
             }
         }
@@ -304,7 +304,7 @@ impl ObjectValidator {
         }
     }
 
-    fn published_port_conflict(&self, service: &Service) -> Option<Problem> {
+    fn published_port_conflict(&self, service: &ServiceConfig) -> Option<Problem> {
         let mut own_claims = PortClaims::default();
         service.ports.iter().find_map(|&listener| {
             let (port, expected) =
@@ -411,7 +411,7 @@ fn name_in_use(name: &str, owner: &str) -> Problem {
     name_conflict("name", name, format!("a name not used by {owner}"))
 }
 
-fn vips(service: &Service) -> Vec<Address> {
+fn vips(service: &ServiceConfig) -> Vec<Address> {
     service.vips.iter().map(|&ip| Address { ip, prefix_len: None }).collect()
 }
 

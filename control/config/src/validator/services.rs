@@ -6,9 +6,9 @@ use super::problems::conflict;
 use crate::document::report::Problem;
 use crate::network::NetworkConfig;
 use crate::network::parent::ParentKind;
-use crate::service::{Backend, BackendTarget, Forwarding, Listener, Mode, Service, ServiceConfig};
+use crate::service::{Backend, BackendTarget, Forwarding, Listener, Mode, ServiceConfig};
 
-impl Service {
+impl ServiceConfig {
     /// Validates the service's ports, backends and VIPs against each other and against its network.
     /// Key paths are relative to the service.
     pub(super) fn conflicts(&self, network: &NetworkConfig) -> Vec<Problem> {
@@ -17,7 +17,7 @@ impl Service {
             problems.push(conflict("ports", listener, "each port once"));
         }
         problems.extend(self.backend_port_overflow());
-        let target_at = |index: usize| &self.backends[index].place;
+        let target_at = |index: usize| &self.backends[index].target;
         let is_duplicate =
             |index: usize| (0..index).any(|other| target_at(other) == target_at(index));
         if let Some(index) = (0..self.backends.len()).find(|&index| is_duplicate(index)) {
@@ -26,12 +26,12 @@ impl Service {
         let sctp_listener = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
         let overrides_port = |backend: &&Backend| {
             sctp_listener
-                .zip(backend.place.port())
+                .zip(backend.target.port())
                 .is_some_and(|(listener, port)| listener.port != port)
         };
         if let Some(backend) = self.backends.iter().find(overrides_port) {
             let expected = "the service's own port: sctp ports can't be translated";
-            problems.push(conflict("backends", &backend.place, expected));
+            problems.push(conflict("backends", &backend.target, expected));
         }
         // Only the kernel translates SCTP's ports, and it needs the backend's own address.
         let is_published_sctp =
@@ -94,14 +94,12 @@ impl Service {
     fn backend_port_overflow(&self) -> Option<Problem> {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
         let max_port = u16::MAX - count.saturating_sub(1);
-        let mut targets = self.backends.iter().map(|backend| &backend.place);
+        let mut targets = self.backends.iter().map(|backend| &backend.target);
         let target = targets.find(|target| target.port().is_some_and(|port| port > max_port))?;
         let expected = format!("a port of at most {max_port}, so that {count} ports end by 65535");
         Some(conflict("backends", target, expected))
     }
-}
 
-impl ServiceConfig {
     /// Validates the keys for a LAN against the service's network, and that of its backends.
     pub(super) fn lan_conflicts(
         &self,
@@ -110,8 +108,8 @@ impl ServiceConfig {
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
         let network_name = || format!("`{}`", network.name);
-        if let Some(setting) = network.overlay.and_then(|_| self.local_setting()) {
-            let expected = format!("a network that is no overlay, which {setting} needs");
+        if let Some(key) = network.overlay.and(self.lan_key()) {
+            let expected = format!("a network that is no overlay, which `{key}` needs");
             problems.push(conflict("network", network_name(), expected));
         }
         if self.backend_network.is_some() {
@@ -126,7 +124,7 @@ impl ServiceConfig {
             problems.push(conflict("network", network_name(), expected));
         }
         for backend in &self.backends {
-            let BackendTarget::Address(address, port) = backend.place else { continue };
+            let BackendTarget::Address(address, port) = backend.target else { continue };
             let expected = if port.is_some_and(|port| self.ports.iter().any(|it| it.port != port)) {
                 "the service's own port: direct routing changes no port"
             } else if backend_network.subnet_of(address).is_none() {
@@ -134,7 +132,7 @@ impl ServiceConfig {
             } else {
                 continue;
             };
-            problems.push(conflict("backends", &backend.place, expected));
+            problems.push(conflict("backends", &backend.target, expected));
         }
         problems
     }
@@ -144,7 +142,7 @@ impl ServiceConfig {
         network: &NetworkConfig,
         other: &NetworkConfig,
     ) -> Option<Problem> {
-        let mut targets = self.backends.iter().map(|backend| &backend.place);
+        let mut targets = self.backends.iter().map(|backend| &backend.target);
         if let Some(name) = targets.find(|target| matches!(target, BackendTarget::Endpoint(_))) {
             return Some(conflict("backends", name, "an address, which `backend_network` needs"));
         }

@@ -8,7 +8,6 @@ use crate::{PeerConfig, PortConfig, Remote, ServiceConfig};
 /// set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`old` and `new` are the object before and after the change")]
-#[non_exhaustive]
 pub enum Update {
     /// A peer.
     Peer { old: Option<Arc<PeerConfig>>, new: Option<Arc<PeerConfig>> },

@@ -73,7 +73,7 @@ impl SharedState {
     fn missing_port_grants(
         &self,
         model: &Model,
-        service: &config::Service,
+        service: &config::ServiceConfig,
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
         let is_cluster_network = self.cluster_network(model, &service.network).is_some();
@@ -110,7 +110,7 @@ impl ClusterState {
                 (port.network.clone(), addresses, port.takes_more())
             }
             Kind::Service => {
-                let service = config::Service::from_json(body.clone()).ok()?;
+                let service = config::ServiceConfig::from_json(body.clone()).ok()?;
                 let held_ports = self.thread.held().ports;
                 let port_request =
                     self.shared.missing_port_grants(local.model(), &service, &held_ports).next();
@@ -417,8 +417,7 @@ fn may_allocate_addresses(model: &Model, network: &str) -> bool {
 /// `published = "auto"`.
 pub fn publish(body: &Value, protocol: u8, port: u16) -> Option<Value> {
     let mut service = config::ServiceConfig::from_json(body.clone()).ok()?;
-    let listeners =
-        service.spec_mut().ports.iter_mut().filter(|listener| listener.protocol == protocol);
+    let listeners = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);
     let mut published = listeners.filter_map(|listener| listener.published.as_mut());
     published.find(|published| published.port.is_none() && !published.is_local)?.port = Some(port);
     Some(service.to_json())

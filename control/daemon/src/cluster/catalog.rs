@@ -8,9 +8,7 @@ use cluster::HostId;
 use cluster::floating::FloatingSettings;
 use cluster::ipam::allocator::{NetworkDefinition, Shortage};
 use cluster::raft::view::View;
-use cluster::state::catalog::{
-    CATALOG_VERSION, CatalogEntry, ClusterSettings, ServiceDefinition, SwarmObject,
-};
+use cluster::state::catalog::{CatalogEntry, ClusterSettings, ServiceDefinition, SwarmObject};
 use config::ServiceConfig;
 use serde_json::Value;
 
@@ -70,7 +68,6 @@ impl Catalog {
                 CatalogEntry::Shortage(shortage, revision) => {
                     _ = self.shortages.insert(shortage, revision)
                 }
-                _ => {}
             }
         }
     }
@@ -91,8 +88,8 @@ impl DefinedService {
         let spec =
             ServiceConfig::from_other(serde_json::from_str(&definition.body).unwrap_or_default());
         let spec = spec.map_err(|problems| join_errors(&problems)).map(|mut spec| {
-            spec.spec_mut().name.clone_from(&definition.name);
-            spec.spec_mut().network.clone_from(&definition.network);
+            spec.name.clone_from(&definition.name);
+            spec.network.clone_from(&definition.network);
             spec.of_host(Some(CLUSTER_OWNER))
         });
         Self { definition, spec }
@@ -105,9 +102,8 @@ impl DefinedService {
 }
 
 impl SharedState {
-    /// Whether this host is in a cluster whose members all support the catalog.
-    pub(crate) fn has_catalog(&self) -> bool {
-        self.has_protocol(CATALOG_VERSION)
+    pub(crate) fn is_in_cluster(&self) -> bool {
+        !self.view.members.is_empty()
     }
 
     /// Whether this host is in a cluster whose members all have at least this [protocol
@@ -129,6 +125,6 @@ impl SharedState {
 }
 
 /// Whether a service belongs to the cluster, and not to one host.
-pub(super) fn is_cluster_owned(service: &config::Service) -> bool {
+pub(super) fn is_cluster_owned(service: &config::ServiceConfig) -> bool {
     service.host.as_deref() == Some(CLUSTER_OWNER)
 }

@@ -19,9 +19,6 @@ use switch::Switch;
 
 use crate::path_probes::{check_tunnel, tunnel_counter};
 
-/// The lowest cluster protocol version whose hosts forward without a daemon for longer than 30 s,
-/// and answer probes then.
-const MIN_PEER_VERSION: u32 = 3;
 /// A host that has never answered is given up after this many rounds.
 const FIRST_ROUNDS: u32 = 3;
 /// A host that has answered is given up after this many rounds without an answer: as long as a dead
@@ -42,11 +39,9 @@ struct DataPath {
 }
 
 impl DataPaths {
-    /// Starts probing a host, unless its version would not answer.
-    pub(super) fn watch(&mut self, view: &View, host: HostId) {
-        if view.members.get(&host).is_some_and(|member| member.version >= MIN_PEER_VERSION) {
-            self.0.entry(host).or_insert_with(DataPath::new);
-        }
+    /// Starts probing a host.
+    pub(super) fn watch(&mut self, host: HostId) {
+        self.0.entry(host).or_insert_with(DataPath::new);
     }
 
     pub(super) fn forget(&mut self, host: HostId) {

@@ -25,7 +25,6 @@ impl SharedState {
     pub(crate) fn service_handover(&self, local: &LocalState, name: &str) -> Option<CatalogChange> {
         let service = local.model().services.get(name)?;
         let is_for_cluster = service.origin == Origin::Api
-            && self.has_catalog()
             && self.cluster_network(local.model(), &service.spec.network).is_some()
             && !has_only_host_ports(&service.spec)
             && !self.catalog.services.contains_key(name);
@@ -103,9 +102,8 @@ impl ClusterState {
             let vni = self.shared.cluster_network(local.model(), &definition.network)?.vni;
             Some(spec.clone().map(|mut spec| {
                 if let Some(origin) = &definition.swarm {
-                    let defined = std::mem::take(&mut spec.spec_mut().backends);
-                    spec.spec_mut().backends =
-                        tasks.backends(vni, &origin.id, definition.revision, defined);
+                    let defined = std::mem::take(&mut spec.backends);
+                    spec.backends = tasks.backends(vni, &origin.id, definition.revision, defined);
                 }
                 spec
             }))
@@ -153,7 +151,10 @@ impl RemoteServices {
 }
 
 /// Whether two specifications of one service look the same to its clients.
-pub(super) fn is_same_service(first: &config::Service, second: &config::Service) -> bool {
+pub(super) fn is_same_service(
+    first: &config::ServiceConfig,
+    second: &config::ServiceConfig,
+) -> bool {
     first.network == second.network && first.vips == second.vips
 }
 
@@ -162,7 +163,7 @@ pub(super) fn parse_service(body: &Value) -> Result<ServiceConfig, Error> {
     ServiceConfig::from_json(body.clone()).map_err(invalid_error)
 }
 
-pub(super) fn to_definition(spec: &config::Service, body: &Value) -> ServiceDefinition {
+pub(super) fn to_definition(spec: &config::ServiceConfig, body: &Value) -> ServiceDefinition {
     let mut service = ServiceDefinition::default();
     service.name = spec.name.clone();
     service.network = spec.network.clone();

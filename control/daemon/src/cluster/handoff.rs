@@ -64,7 +64,7 @@ impl ClusterSync {
             }
             let is_unreachable = imported.is_dead || self.state.hosts.is_in_grace(imported.host);
             if is_unreachable && !imported.remotes.is_empty() {
-                self.state.hosts.data_paths.watch(&self.state.shared.view, imported.host);
+                self.state.hosts.data_paths.watch(imported.host);
             }
             for (key, body) in imported.remotes {
                 objects.insert((Kind::Remote, key), Stored::Remote(body));

@@ -32,7 +32,7 @@ impl HostPorts {
         }
         let network = service.network.clone();
         let backends: Vec<_> =
-            service.backends.iter().map(|backend| backend.place.clone()).collect();
+            service.backends.iter().map(|backend| backend.target.clone()).collect();
         let has_local_backend = any_is_local(model, &network, &backends);
         self.0.insert(service.name.clone(), Placement { network, backends, has_local_backend });
         if has_local_backend {
@@ -41,7 +41,7 @@ impl HostPorts {
         if service.is_container_port() && service.ports.iter().all(is_host_mode) {
             return None;
         }
-        service.spec_mut().unpublish(is_host_mode);
+        service.unpublish(is_host_mode);
         Some(service)
     }
 

@@ -20,7 +20,9 @@ pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16
 
 /// The protocol and port number of each ingress port that the managers must allocate. The number is
 /// `None` if they choose it.
-pub(super) fn to_allocate(service: &config::Service) -> impl Iterator<Item = (u8, Option<u16>)> {
+pub(super) fn to_allocate(
+    service: &config::ServiceConfig,
+) -> impl Iterator<Item = (u8, Option<u16>)> {
     service.ports.iter().filter_map(|listener| {
         let published = listener.published.filter(|published| !published.is_local)?;
         Some((listener.protocol, published.port))
@@ -41,7 +43,7 @@ mod tests {
             { "target": "10000-19999", "published": "10000-19999", "mode": "host" },
         ]);
         let body = json!({ "name": "a", "network": "web", "ports": ports });
-        let service = config::Service::from_json(body).unwrap();
+        let service = config::ServiceConfig::from_json(body).unwrap();
         let allocated: Vec<_> = to_allocate(&service).map(|(_, port)| port).collect();
         assert_eq!(allocated, [Some(20_000), None]);
     }

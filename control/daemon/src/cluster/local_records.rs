@@ -210,7 +210,7 @@ fn endpoint_item(model: &Model, endpoint: &Endpoint) -> Option<Item> {
 /// The service's backends that select endpoints by container label, each with the selector that
 /// encodes the label.
 fn label_selectors(service: &Service) -> impl Iterator<Item = (&BackendTarget, &String)> {
-    service.spec.backends.iter().filter_map(|backend| match &backend.place {
+    service.spec.backends.iter().filter_map(|backend| match &backend.target {
         target @ BackendTarget::Endpoint(alias) if is_label(alias) => Some((target, alias)),
         _ => None,
     })

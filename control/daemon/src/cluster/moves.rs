@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use cluster::ipam::allocator::{AllocRequest, Shortage};
-use cluster::ipam::catalog::{CatalogChange, SHORTAGE_VERSION};
+use cluster::ipam::catalog::CatalogChange;
 use config::PortDevice;
 use config::service::BackendTarget;
 use dataplane::ids::MacAddr;
@@ -98,9 +98,7 @@ impl ClusterState {
         let mut requests = Vec::new();
         for ((network, address), is_split) in std::mem::take(&mut self.vacated.0) {
             let lease = local.switch.inventory.ipam().lease(&network, address);
-            if lease.is_some_and(|lease| lease.rests_until.is_none())
-                || !self.shared.has_protocol(SHORTAGE_VERSION)
-            {
+            if lease.is_some_and(|lease| lease.rests_until.is_none()) {
                 continue;
             }
             let mut blocks = self.address_blocks().into_iter();

@@ -4,7 +4,6 @@
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::state::catalog::CatalogChange;
 use cluster::state::permissions::FixedKeys;
-use cluster::state::version::min_version_for_network;
 use model::Stored;
 use serde_json::Value;
 
@@ -41,15 +40,11 @@ impl ClusterState {
         kind.validate(&mut new_body)?;
         self.check_network_keys(&new_body)?;
         check(&new_body)?;
-        if !shared.has_catalog() || immutable_settings(old) != immutable_settings(new_body.clone())
-        {
+        if immutable_settings(old) != immutable_settings(new_body.clone()) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let settings = new_body.to_string();
         let expected = shared.catalog_revision(kind, name);
-        if !shared.has_protocol(min_version_for_network(&settings)) {
-            return Err(Error::SharedNetwork(name.to_owned()));
-        }
         local.check_plan(self, kind, name, Stored::Network(new_body))?;
         Ok(Some(CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected }))
     }

@@ -53,9 +53,7 @@ impl SharedState {
         if self.catalog.settings.managers_only && !has_only_host_ports(&service) {
             return Err("its host is a worker, and the cluster has `managers_only`".to_owned());
         }
-        for published in
-            service.spec_mut().ports.iter_mut().filter_map(|port| port.published.as_mut())
-        {
+        for published in service.ports.iter_mut().filter_map(|port| port.published.as_mut()) {
             published.is_swarm = false;
         }
         Ok(service)
@@ -95,7 +93,7 @@ impl SharedState {
 
 /// Whether a service has ports, all with `mode = "host"`, as that of a container's published ports
 /// has.
-pub(super) fn has_only_host_ports(service: &config::Service) -> bool {
+pub(super) fn has_only_host_ports(service: &config::ServiceConfig) -> bool {
     let mut published = service.ports.iter().map(|port| port.published);
     !service.ports.is_empty() && published.all(|port| port.is_some_and(|port| port.is_local))
 }

@@ -10,7 +10,6 @@ use crate::reconcile::LocalState;
 
 /// The reason why endpoints of an overlay on this host could not reach the rest of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Unready {
     #[error("this host is in no cluster: run `heddle cluster init` or `heddle cluster join`")]

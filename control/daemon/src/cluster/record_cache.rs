@@ -1,10 +1,10 @@
 //! `cluster-records.json`: the last known endpoints and services of other hosts. A host that starts
 //! while others are down continues with them. The file is a cache, and may be deleted.
 
+use std::io;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
-use base::files::write_private;
+use base::state_files::CLUSTER_RECORDS;
 use cluster::records::Item;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -38,21 +38,15 @@ impl ClusterSync {
         if self.state.shared.view.members.is_empty() {
             return;
         }
-        let json = fs::read(local.host().state.join(FILE_NAME));
-        match json.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-            Ok(CacheFile { hosts, services }) => {
+        match CLUSTER_RECORDS.load(&local.host().state).flatten() {
+            Some(CacheFile { hosts, services }) => {
                 for cached in &hosts {
                     self.state.hosts.begin_grace(cached.host, GraceReason::Unconfirmed);
                 }
                 self.services.force_resolve();
                 self.import_records(local, hosts, services);
             }
-            Err(error) => {
-                if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read");
-                }
-                local.switch.keep_host_rules();
-            }
+            None => local.switch.keep_host_rules(),
         }
     }
 
@@ -76,16 +70,13 @@ impl ClusterSync {
             earliest_write: Some(now + write_interval),
         };
         if let Err(error) = result {
-            self.state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
+            self.state.warnings.warn(format!("cannot write {}: {error}", CLUSTER_RECORDS.name));
         }
     }
 
     fn write_record_cache(&self, local: &LocalState) -> io::Result<()> {
         if self.state.hosts.records.is_empty() && self.shared().catalog.services.is_empty() {
-            return match fs::remove_file(local.host().state.join(FILE_NAME)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                removed => removed,
-            };
+            return CLUSTER_RECORDS.remove(&local.host().state);
         }
         // Plugin data other than swarm tasks and what access rules need is not cached: it is valid
         // only while the host that published it is alive.
@@ -95,12 +86,10 @@ impl ClusterSync {
             HandoffRecords::new(host, items, remotes_of(local, host), false)
         });
         let services = self.services.applied_bodies();
-        let json = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
-        write_private(&local.host().state, FILE_NAME, &json)
+        CLUSTER_RECORDS.store(&local.host().state, &CacheFile { hosts: hosts.collect(), services })
     }
 }
 
-const FILE_NAME: &str = "cluster-records.json";
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between cache writes, as a multiple of the last write's duration. It limits
 /// writing to 2 % of the control thread's time.

@@ -387,10 +387,7 @@ impl RemoteServices {
         let names = withdrawn.keys().cloned().collect();
         local.reopen_services(&(&self.closed_services - &names));
         self.closed_services = names;
-        let released_spec = |next: &ServiceConfig| (*next.spec).clone();
-        let next =
-            withdrawn.iter().map(|(name, next)| (name.clone(), next.as_ref().map(released_spec)));
-        self.reset_deadlines = local.close_services(&next.collect());
+        self.reset_deadlines = local.close_services(withdrawn);
     }
 
     fn put_service(
@@ -511,10 +508,10 @@ impl RemoteServices {
         }
         let objects: Vec<_> = kept_objects.values().cloned().collect();
         let mut desired = local.desired_with(config, &objects);
-        let local_services = desired.service_configs().cloned().collect();
+        let local_services = desired.services().cloned().collect();
         for (name, service) in self.resolve_conflicts(local, state, local_services).accepted_specs {
             let object = Stored::Service(service.to_json());
-            if desired.insert_service(Origin::Cluster, Arc::new(service)).is_ok() {
+            if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
                 kept_objects.insert((Kind::Service, storage_key(&name)), object);
             }
         }
@@ -545,7 +542,7 @@ fn to_local_spec(
 ) -> Option<ServiceConfig> {
     let network = network_with_vni(model, vni)?.spec.name.clone();
     let mut spec = spec.clone().of_host(Some(host));
-    spec.spec_mut().network = network;
+    spec.network = network;
     Some(spec)
 }
 
@@ -563,8 +560,8 @@ fn describe_for_log(name: &str, host: &str) -> String {
 /// A local service with its allocated VIPs and ports filled in; `None` for a remote service.
 pub(super) fn resolved_spec(service: &Service) -> Option<ServiceConfig> {
     let mut spec = ServiceConfig::clone(&service.spec);
-    spec.spec_mut().vips.clone_from(&service.vips);
-    spec.spec_mut().ports.clone_from(&service.ports);
+    spec.vips.clone_from(&service.vips);
+    spec.ports.clone_from(&service.ports);
     (service.origin != Origin::Cluster).then_some(spec)
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::AddressBlock;
 use cluster::ipam::allocator::{AllocRequest, Shortage};
-use cluster::ipam::catalog::{CatalogChange, SHORTAGE_VERSION};
+use cluster::ipam::catalog::CatalogChange;
 
 use super::state::ClusterState;
 
@@ -43,7 +43,7 @@ impl Shortages {
         idle: &[AddressBlock],
     ) -> Vec<AllocRequest> {
         let mut requests = Vec::new();
-        if !state.shared.has_protocol(SHORTAGE_VERSION) {
+        if !state.shared.is_in_cluster() {
             *self = Self::default();
         }
         for shortage in std::mem::take(&mut self.split) {
@@ -78,6 +78,6 @@ impl Shortages {
 impl ClusterState {
     pub(crate) fn reclaim_request(&self, network: &str, v6: bool) -> Option<AllocRequest> {
         let change = CatalogChange::AnnounceShortage(Shortage::new(network, v6));
-        self.shared.has_protocol(SHORTAGE_VERSION).then(|| change.to_request())
+        self.shared.is_in_cluster().then(|| change.to_request())
     }
 }

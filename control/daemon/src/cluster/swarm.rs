@@ -27,7 +27,6 @@ use crate::{Error, Kind};
 
 /// The latest service revision, and the members with their swarm nodes.
 #[derive(Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SwarmStatus {
     /// The latest revision of any service. Null outside a cluster, and while a member lacks
     /// protocol 2.
@@ -40,16 +39,11 @@ pub struct SwarmStatus {
     holds_floating_address: bool,
 }
 
-/// The cluster protocol with which hosts apply shared ports, and two published ports with one
-/// target.
-const SHARED_PORTS_VERSION: u32 = 3;
-
 /// How the cluster currently defines the services of swarms.
 #[derive(Debug, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SwarmDefinitions {
-    /// Whether a published port may be listed in several networks, and a target for several
-    /// published ports. That needs protocol 3 on all members.
+    /// Always true: a published port may be listed in several networks, and a target for several
+    /// published ports.
     shared_ports: bool,
     /// One entry for each service and network.
     services: Vec<SwarmDefinition>,
@@ -75,7 +69,6 @@ struct SwarmDefinition {
 
 /// All services of a swarm on heddle's networks.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SwarmServices {
     /// The swarm's ID.
     pub(super) swarm: String,
@@ -96,7 +89,6 @@ pub(super) struct SwarmService {
 
 /// The catalog changes and errors that result from a submission of a swarm's services.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct SwarmChanges {
     /// The changes, each with its service's name. Removals come first, because they free addresses
     /// and ports.
@@ -141,7 +133,7 @@ impl SharedState {
             };
             let submitted_spec = spec.clone();
             let conflict = floating_plan.place(&mut spec, id);
-            let conflict = withhold_taken_ports(spec.spec_mut(), &foreign_ports).or(conflict);
+            let conflict = withhold_taken_ports(&mut spec, &foreign_ports).or(conflict);
             diff.port_conflicts.extend(conflict.map(|conflict| (name.clone(), conflict)));
             let mut service = match spec == submitted_spec && spec.floating.addresses.is_empty() {
                 true => to_definition(&spec, body),
@@ -239,7 +231,7 @@ impl SharedState {
         };
         let floating = &self.catalog.floating;
         SwarmDefinitions {
-            shared_ports: self.has_protocol(SHARED_PORTS_VERSION),
+            shared_ports: true,
             services: self.catalog.services.values().filter_map(describe).collect(),
             drained: (!floating.ranges.is_empty()).then(|| floating.drained.clone()),
         }
@@ -255,7 +247,7 @@ fn is_on_all_hosts(listener: &Listener) -> bool {
 }
 
 /// Stops `service` from publishing the ports that are `taken`, and describes the first of them.
-fn withhold_taken_ports(service: &mut config::Service, taken: &PortClaims) -> Option<String> {
+fn withhold_taken_ports(service: &mut config::ServiceConfig, taken: &PortClaims) -> Option<String> {
     let conflict = service.ports.iter().find_map(|listener| {
         let (port, owner) = taken.conflict(*listener)?;
         let protocol = protocol_name(listener.protocol);
@@ -271,7 +263,7 @@ impl ClusterState {
         local: &LocalState,
         holds_floating_address: bool,
     ) -> SwarmStatus {
-        let revision = self.shared.has_catalog().then(|| self.shared.catalog.latest_revision());
+        let revision = self.shared.is_in_cluster().then(|| self.shared.catalog.latest_revision());
         let address = node_info(local).map(|info| info.address);
         SwarmStatus {
             revision,

@@ -21,7 +21,6 @@ use crate::reconcile::{ClusterHooks, LocalState};
 
 /// A container of a swarm service on this host.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SwarmTask {
     /// The name of the task's endpoint.
     pub(super) endpoint: String,
@@ -167,7 +166,7 @@ impl AnnouncedTasks {
     ) -> Vec<Backend> {
         let is_backend =
             |task: &Announcement| task.service == service && task.state != TaskState::Starting;
-        let is_confirmed = |backend: &Backend| match backend.place {
+        let is_confirmed = |backend: &Backend| match backend.target {
             BackendTarget::Address(address, _) => {
                 let is_stale = |task: &Announcement| {
                     backend.state == State::Draining && task.revision >= revision
@@ -181,12 +180,12 @@ impl AnnouncedTasks {
         };
         let defined_backends = defined_backends.into_iter().filter(is_confirmed);
         let mut backends: BTreeMap<_, _> =
-            defined_backends.map(|backend| (backend.place.clone(), backend)).collect();
+            defined_backends.map(|backend| (backend.target.clone(), backend)).collect();
         let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
         for task in tasks.filter(|task| is_backend(task)) {
             let target = BackendTarget::Address(task.address, None);
-            let new_backend = Backend { place: target.clone(), weight: 1, state: State::Active };
+            let new_backend = Backend::new(target.clone());
             let backend = backends.entry(target).or_insert(new_backend);
             if task.state == TaskState::Stopping && backend.state == State::Active {
                 backend.state = State::Draining;

@@ -22,9 +22,6 @@ use switch::Switch;
 use super::hosts::RemoteHosts;
 use crate::path_probes::{path_egress, tunnel_counter};
 
-/// The lowest cluster protocol version whose hosts always answer tunnel probes. Older hosts are not
-/// probed.
-const MIN_PEER_VERSION: u32 = 2;
 /// A tunnel is blocked when the probes of this many consecutive ticks are lost.
 const MAX_LOST_ROUNDS: u32 = 3;
 /// The number of probes per tick after a loss. Each targets a different endpoint, if the peer has
@@ -186,12 +183,10 @@ impl ProbeState {
 }
 
 fn monitored_paths(model: &Model, view: &View, hosts: &RemoteHosts) -> Vec<Path> {
-    let members: BTreeMap<_, _> = view.members.iter().map(|entry| (&entry.1.name, entry)).collect();
-    let is_monitored = |peer: &Peer| {
-        members.get(&peer.spec.name).is_some_and(|(host, member)| {
-            member.version >= MIN_PEER_VERSION && !hosts.is_dead(**host)
-        })
-    };
+    let members = view.members.iter().map(|(host, member)| (&member.name, *host));
+    let members = BTreeMap::from_iter(members);
+    let is_monitored =
+        |peer: &Peer| members.get(&peer.spec.name).is_some_and(|host| !hosts.is_dead(*host));
     let has_service = |network: &Network| model.services_of(network.id).next().is_some();
     let mut paths = Path::in_networks(model, has_service, is_monitored);
     paths.retain(|path| is_monitored(path.peer()));

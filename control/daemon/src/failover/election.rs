@@ -23,42 +23,31 @@ pub(super) struct Rival {
     /// Whether it precedes this host in `failover_hosts`.
     pub(super) is_preferred: bool,
     pub(super) presence: Presence,
-    /// An older version holds the VIPs exactly while all hosts that precede it are lost.
-    pub(super) sends_notices: bool,
     /// From its latest notice, unless that has expired.
     pub(super) offer: Option<Offer>,
 }
 
 /// Whether this host should hold the VIPs. `rivals` are in the order of preference.
 pub(super) fn should_hold(own: Offer, link: Link, rivals: &[Rival]) -> bool {
-    let unheard = || rivals.iter().filter(|rival| rival.offer.is_none());
-    let is_alive_and_new = |rival: &Rival| rival.sends_notices && rival.presence == Presence::Alive;
-    let first = rivals.iter().take_while(|rival| rival.is_preferred && !is_alive_and_new(rival));
-    let older = first.filter(|rival| rival.offer.is_none() && !rival.sends_notices);
-    match older.map(|rival| rival.presence).max() {
-        Some(Presence::Alive) => return false,
-        Some(Presence::Unknown) => return own.holds,
-        Some(Presence::Lost) | None => {}
-    }
     let heard = || rivals.iter().filter_map(|rival| Some((rival.is_preferred, rival.offer?)));
     let mut holders = heard().filter(|(_, offer)| offer.holds).peekable();
     if link == Link::Down {
         // Only this host's own endpoints still reach the VIPs.
         rivals.iter().all(|rival| rival.presence == Presence::Lost)
     } else if own.holds {
-        holders.all(|(is_preferred, other)| {
-            (own.serving, !is_preferred) > (other.serving, is_preferred)
-        })
+        holders.all(|(is_preferred, other)| wins(own.serving, other.serving, is_preferred))
     } else if holders.peek().is_some() {
         holders.all(|(is_preferred, holder)| can_take_over(own, holder, !is_preferred))
-    } else if link == Link::Listening && unheard().any(|rival| rival.sends_notices) {
+    } else if link == Link::Listening && rivals.iter().any(|rival| rival.offer.is_none()) {
         false
     } else {
-        let serves = |offer: Offer| offer.serving > 0;
-        heard().all(|(is_preferred, other)| {
-            (serves(own), !is_preferred) > (serves(other), is_preferred)
-        })
+        heard().all(|(is_preferred, other)| wins(own.serving > 0, other.serving > 0, is_preferred))
     }
+}
+
+/// Whether this host offers more than a rival. The preferred host wins a tie.
+fn wins<T: Ord>(own: T, rival: T, is_rival_preferred: bool) -> bool {
+    if is_rival_preferred { own > rival } else { own >= rival }
 }
 
 /// Why this host should not hold the VIPs now, if that is so and another program elects the holder.
@@ -98,7 +87,6 @@ mod tests {
 
     #[derive(Debug, Clone, Copy)]
     struct Host {
-        is_old: bool,
         is_alive: bool,
         has_link: bool,
         /// A set of two backends.
@@ -115,15 +103,13 @@ mod tests {
 
     fn decide(hosts: &[Host], rank: usize) -> bool {
         let own = hosts[rank];
-        if own.is_old || !own.is_alive {
-            return own.is_alive && hosts[..rank].iter().all(|host| !host.is_alive);
+        if !own.is_alive {
+            return false;
         }
         let to_rival = |(index, host): (usize, &Host)| Rival {
             is_preferred: index < rank,
             presence: if host.is_alive { Presence::Alive } else { Presence::Lost },
-            sends_notices: !host.is_old,
-            offer: (host.is_alive && !host.is_old && host.has_link && own.has_link)
-                .then(|| host.offer()),
+            offer: (host.is_alive && host.has_link && own.has_link).then(|| host.offer()),
         };
         let rivals = hosts.iter().enumerate().filter(|(index, _)| *index != rank).map(to_rival);
         let link = if own.has_link { Link::Up } else { Link::Down };
@@ -141,8 +127,7 @@ mod tests {
     }
 
     fn any_host() -> impl Strategy<Value = Host> {
-        (any::<[bool; 3]>(), 0..4_u8).prop_map(|([is_old, is_alive, holds], healthy)| Host {
-            is_old,
+        (any::<[bool; 2]>(), 0..4_u8).prop_map(|([is_alive, holds], healthy)| Host {
             is_alive,
             has_link: true,
             healthy,
@@ -152,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_mix_of_versions_ends_with_one_holder(mut hosts in prop::collection::vec(any_host(), 2..5)) {
+        fn any_hosts_end_with_one_holder(mut hosts in prop::collection::vec(any_host(), 2..5)) {
             let holders = run(&mut hosts);
             let expected = usize::from(hosts.iter().any(|host| host.is_alive));
             prop_assert_eq!(holders[23].len(), expected);
@@ -165,7 +150,7 @@ mod tests {
             healthy in 0..4_u8,
             holder_healthy in 1..4_u8,
         ) {
-            let returning = Host { is_old: false, is_alive: true, has_link, healthy, holds: false };
+            let returning = Host { is_alive: true, has_link, healthy, holds: false };
             let holder = Host { has_link: true, healthy: holder_healthy, holds: true, ..returning };
             let holders = run(&mut [returning, holder]);
             prop_assert!(holders.iter().all(|step| !step.is_empty()), "{holders:?}");

@@ -38,7 +38,6 @@ pub(super) fn id_of(failover: &Failover) -> u64 {
     match failover {
         Failover::Hosts(hosts) => fnv1a(hosts.join(" ").bytes()),
         Failover::Keepalived(instance) => fnv1a(format!("keepalived: {instance}").bytes()),
-        _ => 0,
     }
 }
 

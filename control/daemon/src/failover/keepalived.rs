@@ -14,16 +14,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use base::files::{load_json, store_json};
+use base::state_files::{KEEPALIVED_INSTANCES, KEEPALIVED_MASTERS, Unreadable};
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::FailoverProblem;
 
 const FIFO_NAME: &str = "keepalived.fifo";
-/// The names of the instances that are the master, as a JSON list, in format 1.
-const MASTERS_FILE: &str = "keepalived-1.json";
-/// The names of all instances that keepalived has reported, in the same format.
-const INSTANCES_FILE: &str = "keepalived-instances-1.json";
 /// The capacity of a pipe. keepalived writes each line at once, so a read of this size splits none.
 const READ_LEN: usize = 64 << 10;
 const MAX_INSTANCES: usize = 10_000;
@@ -43,7 +39,7 @@ pub(super) struct Keepalived {
     masters: BTreeSet<String>,
     /// The masters that have not been reported since the FIFO was last without a writer.
     unconfirmed: BTreeSet<String>,
-    /// The reported instances. `None` if an older version of heddle may have read the reports.
+    /// The reported instances. `None` if a previous process may have read reports that it has not stored.
     instances: Option<BTreeSet<String>>,
     /// `None` before the first poll.
     writer: Option<Writer>,
@@ -73,16 +69,15 @@ pub(super) enum Role {
 }
 
 impl Keepalived {
-    pub(super) fn restore(state_dir: &Path) -> Self {
-        let load = |name| load_json(state_dir, name);
-        Self {
+    pub(super) fn restore(state_dir: &Path) -> Result<Self, Unreadable> {
+        Ok(Self {
             state_dir: state_dir.to_owned(),
             fifo: None,
-            masters: load(MASTERS_FILE).unwrap_or_default(),
+            masters: KEEPALIVED_MASTERS.load(state_dir)?.unwrap_or_default(),
             unconfirmed: BTreeSet::new(),
-            instances: load(INSTANCES_FILE),
+            instances: KEEPALIVED_INSTANCES.load(state_dir).flatten(),
             writer: None,
-        }
+        })
     }
 
     pub(super) fn role(&self, instance: &str, now: Instant) -> Role {
@@ -154,10 +149,10 @@ impl Keepalived {
         }
         self.writer = Some(Writer { absence, since });
         if self.masters != old.0 {
-            store_json(&self.state_dir, MASTERS_FILE, &self.masters);
+            KEEPALIVED_MASTERS.store_or_log(&self.state_dir, &self.masters);
         }
         if let Some(instances) = self.instances.as_ref().filter(|_| self.instances != old.1) {
-            store_json(&self.state_dir, INSTANCES_FILE, instances);
+            KEEPALIVED_INSTANCES.store_or_log(&self.state_dir, instances);
         }
     }
 

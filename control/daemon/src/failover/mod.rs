@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::hash::fnv1a;
-use cluster::state::version::FAILOVER_NOTICES_VERSION;
 use config::ServiceConfig;
 use dataplane::ids::PortId;
 use model::objects::{Model, Network, Service};
@@ -37,7 +36,6 @@ type GroupKey = (PortId, u64);
 
 /// Why a service's failover cannot work on this host.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct FailoverProblem {
     /// What is wrong.
     pub cause: String,
@@ -46,12 +44,9 @@ pub struct FailoverProblem {
 }
 
 impl Failover {
-    pub(crate) fn restore(state_dir: &Path) -> Self {
-        Self {
-            keepalived: Keepalived::restore(state_dir),
-            groups: BTreeMap::new(),
-            is_in_use: false,
-        }
+    pub(crate) fn restore(state_dir: &Path) -> Result<Self, crate::Error> {
+        let keepalived = Keepalived::restore(state_dir)?;
+        Ok(Self { keepalived, groups: BTreeMap::new(), is_in_use: false })
     }
 }
 
@@ -116,7 +111,7 @@ impl Daemon {
         let mut others = service.spec.failover_hosts().iter().filter(|host| **host != own_name);
         let is_unheard = |host: &&String| {
             let rival = self.rival(group, host, false, now);
-            rival.sends_notices && rival.presence == Presence::Alive && rival.offer.is_none()
+            rival.presence == Presence::Alive && rival.offer.is_none()
         };
         others.find(is_unheard).map(String::as_str)
     }
@@ -249,13 +244,7 @@ impl Daemon {
 
     fn rival(&self, group: &Group, name: &str, is_preferred: bool, now: Instant) -> Rival {
         let presence = self.cluster.state.presence(name, now);
-        let member = self.cluster_view().members.values().find(|member| member.name == name);
-        Rival {
-            is_preferred,
-            presence,
-            sends_notices: member.is_some_and(|member| member.version >= FAILOVER_NOTICES_VERSION),
-            offer: group.offer_of(fnv1a(name.bytes()), presence, now),
-        }
+        Rival { is_preferred, presence, offer: group.offer_of(fnv1a(name.bytes()), presence, now) }
     }
 
     /// This host's name in its cluster, or else the one that it would get.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::hash::fnv1a;
+use base::state_files::FLOATING;
 use cluster::HostId;
 use cluster::floating::{Election, Fitness};
 use config::{Fingerprint, Firewall};
@@ -24,8 +25,6 @@ use lan::{Absence, Attachment};
 pub use report::FloatingReport;
 use responder::{Elections, Responder};
 
-/// [`Stored`] as JSON, in format 1.
-const FILE_NAME: &str = "floating-1.json";
 /// Each address costs its holder five frames a second.
 const MAX_ADDRESSES: usize = 256;
 const ATTACHMENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +55,7 @@ type ServicesByAddress<'m> = BTreeMap<IpAddr, Vec<&'m Arc<Service>>>;
 
 impl Floating {
     pub(crate) fn restore(state_dir: &Path) -> Self {
-        let stored = base::files::load_json(state_dir, FILE_NAME).unwrap_or_default();
+        let stored = FLOATING.load(state_dir).unwrap_or_default();
         let started = Instant::now();
         Self {
             responder: None,
@@ -126,7 +125,7 @@ impl Floating {
             }
         }
         if state != self.stored {
-            base::files::store_json(state_dir, FILE_NAME, &state);
+            FLOATING.store_or_log(state_dir, &state);
             self.stored = state;
         }
     }

@@ -36,14 +36,12 @@ pub(super) enum HandoffMessage {
     Hello {
         version: String,
         pid: u32,
-        /// Whether the new process answers the commit message with `FlowsAdopted`. Released
-        /// versions do not.
+        /// Always true. Without it, an old process of version 0.6.0 sends no commit message.
         #[serde(default)]
         adopts_flows: bool,
         /// The newest [format of the state](super::STATE_FORMAT) that the new process reads.
-        /// Released versions send none, and read format 1.
         #[serde(default)]
-        state_format: Option<u32>,
+        state_format: u32,
     },
     /// The new process has imported the state, and its workers are paused.
     Ready {

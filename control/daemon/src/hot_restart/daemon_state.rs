@@ -67,6 +67,7 @@ impl StateTransfer<'_> {
             view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),
             remote_records,
             services,
+            sends_commit: true,
             keeps_gossip: true,
             ..HandoffState::default()
         };

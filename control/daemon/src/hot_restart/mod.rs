@@ -33,7 +33,7 @@
 //! |---|---|---|
 //! | message sequence | [`PROTOCOL`], passed as an argument | refuses, and reports its own version |
 //! | handoff state | [`STATE_FORMAT`]; unknown fields and missing parts are skipped | is not given a newer format than it reads, and refuses what it cannot parse |
-//! | conntrack tables | a layout number in each header | converts an older layout, and refuses any other |
+//! | conntrack tables | a layout number in each header | refuses |
 //! | MAC table, packet memory | the same | reinitializes them, and reports it |
 //!
 //! No SA sequence number is ever used twice. The process that hands over a counter can no longer
@@ -67,8 +67,7 @@ pub use old_process::hand_over;
 pub const PROTOCOL: u32 = 1;
 
 /// The format of everything that a process leaves to the next: the handoff state, shared tables and
-/// devices. It increases when an earlier version would lose part of that. Format 2 is first in
-/// version 0.4.0.
+/// devices. It increases when an earlier version would lose part of that.
 pub const STATE_FORMAT: u32 = 2;
 
 /// The error message for a hot restart of PID 1. When that process exits, the kernel kills all
@@ -124,7 +123,7 @@ pub enum Error {
     Broken(#[from] io::Error),
     /// Ports and tables cannot be exported.
     #[error(transparent)]
-    Legacy(#[from] PlaneHandoffError),
+    Export(#[from] PlaneHandoffError),
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// The daemon cannot export or import its state.
@@ -138,6 +137,15 @@ pub enum Error {
          {PROTOCOL}: stop it, then start this one"
     )]
     Protocol(u32),
+    #[error(
+        "the running heddle is older than 0.6.0: stop it and start this one, or upgrade to 0.6.0 first"
+    )]
+    TooOld,
+    #[error(
+        "the cluster has members with a version before 0.6.0 ({0}): upgrade them to 0.6.0, or remove \
+         them with `heddle cluster rm`"
+    )]
+    OutdatedMembers(String),
 }
 
 impl From<crate::Error> for Error {

@@ -8,12 +8,13 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster::state::version::outdated_members;
 use switch::Switch;
 use switch::plane::monotonic;
 use switch::sa::end::SaEnd;
 
 use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
-use super::{Error, HandoffState, INIT_PROCESS_REFUSAL, PROTOCOL, STATE_FORMAT};
+use super::{Error, HandoffState, PROTOCOL, STATE_FORMAT};
 use crate::Daemon;
 
 /// How long to wait for a message from the old process, which may be busy.
@@ -50,12 +51,6 @@ impl OldProcess {
             old_process.refuse(&error);
             return Err(error);
         }
-        // An old process with PID 1 cannot be replaced, and releases up to 0.2.0 do not check for
-        // that themselves.
-        if std::os::unix::process::parent_id() == 1 {
-            old_process.refuse(&INIT_PROCESS_REFUSAL);
-            return Err(Error::Refused(INIT_PROCESS_REFUSAL.to_owned()));
-        }
         Ok(old_process)
     }
 
@@ -67,22 +62,21 @@ impl OldProcess {
         config::Configuration::load(path).map_err(crate::Error::from)?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let pid = std::process::id();
-        let state_format = Some(STATE_FORMAT);
         self.0.send_message(&HandoffMessage::Hello {
             version,
             pid,
             adopts_flows: true,
-            state_format,
+            state_format: STATE_FORMAT,
         })?;
         let (text, mut files) = self.0.receive()?;
         let mut state: HandoffState = serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
         let (secrets, _) = self.0.receive()?;
         state.set_key_material(&secrets);
         drop(secrets);
+        check_versions(&state)?;
         let api_socket = state.api.and_then(|api| files.take(api));
         let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
-        let expects_commit = state.sends_commit;
         let (mut daemon, sa_ends) = Daemon::start_from_handoff(path, state, &mut files)?;
         if let Some(reason) = daemon.switch().plane.conntrack_takeover_error() {
             self.refuse(&reason);
@@ -97,7 +91,7 @@ impl OldProcess {
         let downtime =
             switch.plane.urgently(|| self.start_forwarding(switch, &sa_ends, reinit_notes))??;
         tracing::info!(pause = ?downtime, "hot restart: taken over from the old process");
-        self.finish_takeover(&mut daemon, expects_commit);
+        self.finish_takeover(&mut daemon);
         Ok(TakenOver { daemon, api: api_socket, docker })
     }
 
@@ -116,7 +110,7 @@ impl OldProcess {
                 end.take_over(sa_counters);
             }
         }
-        switch.plane.resume_with_ports(&switch.ports)?;
+        switch.plane.resume()?;
         let downtime = monotonic().saturating_sub(started);
         let pause_ns = u64::try_from(downtime.as_nanos()).unwrap_or(u64::MAX);
         // A send error is ignored: if this message is lost, the old process has either exited or
@@ -133,7 +127,7 @@ impl OldProcess {
     }
 
     /// Waits for the old process to exit, then acquires its exclusive resources.
-    fn finish_takeover(&mut self, daemon: &mut Daemon, expects_commit: bool) {
+    fn finish_takeover(&mut self, daemon: &mut Daemon) {
         let _ = self.0.set_timeout(EXIT_TIMEOUT);
         let counters_json = self.0.receive().ok();
         if let Some(counters) =
@@ -141,7 +135,7 @@ impl OldProcess {
         {
             daemon.switch_mut().import_counters(&counters);
         }
-        let has_commit = expects_commit && self.0.receive().is_ok();
+        let has_commit = self.0.receive().is_ok();
         daemon.cluster().start_gossip();
         if has_commit {
             if let Err(error) = daemon.switch_mut().adopt_flows() {
@@ -156,5 +150,17 @@ impl OldProcess {
         if let Err(error) = daemon.complete_hot_restart() {
             tracing::error!(%error, "cannot complete the cleanup after the hot restart");
         }
+    }
+}
+
+/// Fails if the old process, or a member of its cluster, is too old to run beside this one.
+fn check_versions(state: &HandoffState) -> Result<(), Error> {
+    if !state.sends_commit || !state.keeps_gossip {
+        return Err(Error::TooOld);
+    }
+    let outdated = state.view.iter().flat_map(|view| outdated_members(&view.members));
+    match Vec::from_iter(outdated).join(", ") {
+        names if names.is_empty() => Ok(()),
+        names => Err(Error::OutdatedMembers(names)),
     }
 }

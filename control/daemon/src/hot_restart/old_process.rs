@@ -76,7 +76,6 @@ fn transfer_state(
 ) -> Result<(Vec<String>, Duration), Error> {
     let mut files = FdList::default();
     let (mut state, sa_ends) = daemon.export_handoff(sa_batches, &mut files)?;
-    state.sends_commit = new_process.adopts_flows;
     state.api = Some(files.add(api.try_clone_to_owned()?));
     if let Some(docker) = docker {
         state.docker = Some((docker.path().to_owned(), files.add(docker.copy()?)));
@@ -139,7 +138,6 @@ struct NewProcess {
     path: PathBuf,
     child: Child,
     channel: HandoffChannel,
-    adopts_flows: bool,
 }
 
 impl NewProcess {
@@ -155,23 +153,22 @@ impl NewProcess {
         command.args([TAKE_OVER_FLAG, &PROTOCOL.to_string()]).stdin(OwnedFd::from(child_end));
         let child =
             command.spawn().map_err(|source| Error::Start { path: path.clone(), source })?;
-        Ok(Self { path, child, channel: HandoffChannel(channel), adopts_flows: false })
+        Ok(Self { path, child, channel: HandoffChannel(channel) })
     }
 
     /// Waits for the first message, and returns the new process's version. It fails if that process
     /// could not take over this one's state.
     fn receive_hello(&mut self) -> Result<String, Error> {
         let hello = self.receive_message(HELLO_TIMEOUT)?;
-        let HandoffMessage::Hello { version, pid, adopts_flows, state_format } = hello else {
+        let HandoffMessage::Hello { version, pid, state_format, .. } = hello else {
             return Err(Error::Confused);
         };
-        self.adopts_flows = adopts_flows;
         // The sender must be this process's direct child, because a rollback can kill no other
         // process.
         if pid != self.child.id() {
             return Err(Error::Indirect(pid));
         }
-        if state_format.is_none_or(|format| format < STATE_FORMAT) {
+        if state_format < STATE_FORMAT {
             let reason = format!(
                 "version {} cannot take over the state of version {}: to downgrade, stop heddle and \
                  start that version",
@@ -237,12 +234,10 @@ impl NewProcess {
     /// until then, a newly encrypted network could still send cleartext. The socket stays open,
     /// because the new process detects this process's exit by its closing.
     fn commit(mut self) {
-        if self.adopts_flows {
-            // A send error is ignored here, because receiving the reply then fails too.
-            let _ = self.channel.send_bytes(&[]);
-            if let Err(error) = self.receive_message(READY_TIMEOUT) {
-                tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
-            }
+        // A send error is ignored here, because receiving the reply then fails too.
+        let _ = self.channel.send_bytes(&[]);
+        if let Err(error) = self.receive_message(READY_TIMEOUT) {
+            tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
         }
         std::mem::forget(self);
     }

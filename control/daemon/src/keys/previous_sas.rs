@@ -157,7 +157,6 @@ impl PreviousSas {
     }
 }
 
-/// The kind is one that earlier versions know, so that they remove the pipe after a downgrade.
 fn store_key() -> Key {
     Key::new(Kind::Underlay, STORE_DESCRIPTION)
 }

@@ -117,6 +117,7 @@ impl LocalState {
         desired.assign_vnis(&cluster.assigned_vnis());
         desired.set_resolved_names(self.peer_names.resolved.clone());
         self.backend_states.apply(file, desired);
+        desired.close_networks(self.closed_networks.clone());
         desired.keep_guest_macs(self.guest_macs.clone());
         desired.add_host_links(&file.outside, skipped);
         let plan = self.switch.plan_all(desired)?;

@@ -1,8 +1,7 @@
 //! The states that `heddle service drain` and `activate` give to backends of the file's services.
 //! Such a state lasts until the file gives the backend another, or no longer lists it.
 
-use std::io;
-
+use base::state_files::BACKEND_STATES;
 use config::Configuration;
 use config::service::{BackendTarget, State};
 use model::Desired;
@@ -11,9 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterHooks, LocalState};
 use crate::Error;
 use crate::backends::state_named;
-
-/// The [`BackendStates`] as JSON, in format 1.
-pub(super) const FILE_NAME: &str = "backend-states-1.json";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct BackendStates(Vec<Override>);
@@ -50,7 +46,7 @@ impl Override {
 
 fn state_in(file: &Configuration, service: &str, backend: &BackendTarget) -> Option<State> {
     let service = file.services.iter().find(|it| it.name == service)?;
-    Some(service.backends.iter().find(|it| it.place == *backend)?.state)
+    Some(service.backends.iter().find(|it| it.target == *backend)?.state)
 }
 
 impl LocalState {
@@ -90,15 +86,13 @@ impl LocalState {
         let count = self.backend_states.0.len();
         self.backend_states.0.retain(|entry| entry.applies_to(&self.file));
         if self.backend_states.0.len() < count {
-            base::files::store_json(&self.host.state, FILE_NAME, &self.backend_states);
+            BACKEND_STATES.store_or_log(&self.host.state, &self.backend_states);
         }
     }
 
     fn store_backend_states(&self) -> Result<(), Error> {
-        let text = serde_json::to_string(&self.backend_states).map_err(io::Error::from);
-        let result =
-            text.and_then(|text| base::files::write_private(&self.host.state, FILE_NAME, &text));
-        let path = self.host.state.join(FILE_NAME);
+        let result = BACKEND_STATES.store(&self.host.state, &self.backend_states);
+        let path = self.host.state.join(BACKEND_STATES.name);
         result.map_err(|source| model::store::Error::Directory { path, source }.into())
     }
 }

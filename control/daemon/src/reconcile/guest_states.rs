@@ -1,17 +1,11 @@
 //! Applies and stores what this host has observed of guests.
 
-use base::files::store_json;
+use base::state_files::{GUEST_MACS, GUESTS};
 use dataplane::ids::MacAddr;
 use model::{GuestMacs, GuestState};
 
 use super::{ClusterHooks, LocalState, ObjectMap};
 use crate::Error;
-
-/// The [`model::GuestStates`]. The name has the number of the format. Without the file, guests are
-/// where the configuration says until they are observed again.
-pub(super) const STATES_FILE: &str = "guests-1.json";
-/// The [`GuestMacs`].
-pub(super) const MACS_FILE: &str = "guest-macs-1.json";
 
 impl LocalState {
     pub(crate) fn guest_state(&self, network: &str, mac: MacAddr) -> GuestState {
@@ -48,14 +42,14 @@ impl LocalState {
         if !std::mem::take(&mut self.has_unstored_guest_states) {
             return;
         }
-        store_json(&self.host.state, STATES_FILE, &self.guest_states);
+        GUESTS.store_or_log(&self.host.state, &self.guest_states);
     }
 
     /// Records the MAC addresses of the current model's guests for later plans.
     pub(super) fn store_guest_macs(&mut self) {
         let macs = GuestMacs::of(self.model());
         if macs != self.guest_macs {
-            store_json(&self.host.state, MACS_FILE, &macs);
+            GUEST_MACS.store_or_log(&self.host.state, &macs);
             self.guest_macs = macs;
         }
     }

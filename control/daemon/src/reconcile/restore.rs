@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use base::clock::since_epoch;
-use base::files::load_json;
 use base::join_errors;
+use base::state_files::{BACKEND_STATES, CLOSED_NETWORKS, GUEST_MACS, GUESTS};
 use config::{Configuration, OUTSIDE, ObjectValidator};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
@@ -18,7 +18,7 @@ use switch::plane::{locate_device, remove_forgotten};
 
 use super::apply::FullPlan;
 use super::records::PluginData;
-use super::{ClusterHooks, LocalState, ObjectMap, backend_states, guest_states};
+use super::{ClusterHooks, LocalState, ObjectMap};
 use crate::data_path::SwarmAddresses;
 use crate::keys::KeyExchange;
 use crate::{Error, Kind, kind};
@@ -39,11 +39,10 @@ impl LocalState {
         Ok(Self {
             host: file.host.clone(),
             swarm_addresses: SwarmAddresses::load(&file.host),
-            guest_states: load_json(&file.host.state, guest_states::STATES_FILE)
-                .unwrap_or_default(),
-            guest_macs: load_json(&file.host.state, guest_states::MACS_FILE).unwrap_or_default(),
-            backend_states: load_json(&file.host.state, backend_states::FILE_NAME)
-                .unwrap_or_default(),
+            guest_states: GUESTS.load(&file.host.state)?.unwrap_or_default(),
+            guest_macs: GUEST_MACS.load(&file.host.state)?.unwrap_or_default(),
+            backend_states: BACKEND_STATES.load(&file.host.state)?.unwrap_or_default(),
+            closed_networks: CLOSED_NETWORKS.load(&file.host.state)?.unwrap_or_default(),
             has_unstored_guest_states: false,
             file,
             store,
@@ -58,7 +57,6 @@ impl LocalState {
             peer_names: Default::default(),
             plugin_data: PluginData { records, ..PluginData::default() },
             shutdown: Rc::default(),
-            released: Default::default(),
         })
     }
 
@@ -118,9 +116,6 @@ impl LocalState {
         plan.next.forget_owners();
         // Keys are negotiated while the devices are opened.
         self.keys.update(&self.file, plan.next.objects(), &self.switch);
-        if self.had_only_shared_link() {
-            self.switch.host_network.inherit_networks(plan.next.objects());
-        }
         if !self.switch.plane.is_taking_over() {
             self.remove_stale_devices(plan.next.objects());
         }
@@ -194,17 +189,6 @@ impl LocalState {
             self.switch.ports.clear(device.clone());
             self.departing_devices.push(device.clone());
         }
-    }
-
-    /// Whether the previous process connected the host to its networks without giving them devices
-    /// of their own.
-    fn had_only_shared_link(&self) -> bool {
-        let is_host_port = |device: &DeviceLocation| {
-            let endpoint = device.alias.strip_prefix(self.switch.instance());
-            endpoint.is_some_and(config::Outside::is_host_port)
-        };
-        self.stored_devices.iter().any(|device| self.is_shared_link(device))
-            && !self.stored_devices.iter().any(is_host_port)
     }
 
     fn is_shared_link(&self, device: &DeviceLocation) -> bool {

@@ -22,7 +22,6 @@ pub use suggest::{
 /// A line of `/v1/observe`.
 #[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(untagged)]
-#[non_exhaustive]
 pub enum LogLine {
     /// An entry.
     Connection(Connection),

@@ -14,7 +14,6 @@ const RING_FRAMES: u32 = 1024;
 
 /// The threads that poll cards: the daemon's workers, or the generator's cores.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum Pollers<'a> {
     /// The CPU of each worker; `None` if it is not pinned.
     Workers(&'a [Option<usize>]),

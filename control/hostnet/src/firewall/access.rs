@@ -42,10 +42,10 @@ impl Access {
             if has_subnets && device.is_on_link {
                 let tap_wildcard = || format!("{}+", setup.prefix);
                 let name = if device.is_bridge { device.name.clone() } else { tap_wildcard() };
-                let mode = device.network().mode(is_v4);
+                let mode = device.network.mode(is_v4);
                 *is_open_by_name.entry(name).or_default() |=
                     matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected)
-                        || device.network().admits_direct_connections();
+                        || device.network.admits_direct_connections();
             } else if device.is_bridge {
                 rules.push(Allow::Within(device.name.clone()));
             }

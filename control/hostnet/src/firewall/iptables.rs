@@ -7,8 +7,7 @@
 
 use super::packet::{Field, Version};
 use super::program::{Program, ProgramError};
-use super::ruleset::{Action, Backend, Chain, FORWARD, Rule, Table};
-use super::shared_link::device_names;
+use super::ruleset::{Action, Backend, Chain, FORWARD, Rule, Table, device_names};
 
 /// One of heddle's allow rules, with the device name that it matches. A trailing `+` in the name is
 /// a wildcard.

@@ -19,7 +19,6 @@ mod program;
 mod read;
 mod report;
 mod ruleset;
-mod shared_link;
 mod stage;
 mod warnings;
 mod watcher;
@@ -37,7 +36,6 @@ pub use packet::{Connection, Device, Original, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect, inspect_devices};
 pub use ruleset::Ruleset;
-pub use shared_link::{MappedPort, SharedLinkRule, shared_link_rules};
 pub use watcher::Watcher;
 
 /// Why a firewall cannot be read or changed.

@@ -7,7 +7,6 @@ use netdev::netlink::nftables::Hook;
 
 use super::names::is_plain_name;
 use super::packet::{CT_ESTABLISHED, Field, Packet, Version, XT_DNAT};
-use super::shared_link::device_names;
 use super::stage::Stage;
 
 /// A snapshot of the foreign tables that filter received or forwarded packets.
@@ -235,4 +234,14 @@ impl Condition {
         }
         self
     }
+}
+
+/// The device names that a condition compares against. A name without a NUL terminator is a prefix
+/// match.
+pub(super) fn device_names(condition: &Condition) -> impl Iterator<Item = &[u8]> {
+    let ranges = match condition {
+        Condition::Test { field: Field::InputName | Field::OutputName, ranges, .. } => &ranges[..],
+        _ => &[],
+    };
+    ranges.iter().map(|range| range.start().as_slice())
 }

@@ -86,16 +86,7 @@ fn messages(ruleset: &Ruleset, access: &Access, setup: &HostSetup) -> BTreeMap<S
             blocked_traffic.needs_allow_rules |= with_allow_rules == Some(Outcome::Passes);
         }
     }
-    let mut messages: BTreeMap<_, _> =
-        blocked_by_rule.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
-    if setup.on_link().next().is_some() {
-        let link_rules = ruleset.shared_link_rules(&access.device, &setup.prefix).into_iter();
-        let link_warning = |advice: &str| {
-            format!("and so misses the networks with a device of their own; {advice}")
-        };
-        messages.extend(link_rules.map(|rule| (rule.description(), link_warning(rule.advice()))));
-    }
-    messages
+    blocked_by_rule.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect()
 }
 
 impl BlockedTraffic {

@@ -1,7 +1,6 @@
 //! Applies a [`HostSetup`] to the kernel, and restores it after other programs' changes.
 
 mod conntrack;
-mod migration;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::state_files::Unreadable;
 use config::Firewall;
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol::TCP;
@@ -42,14 +42,10 @@ pub struct Host {
     state_dir: Option<PathBuf>,
     record: Record,
     route_choice: Choice,
-    /// Whether there was no `host.json`, as after release 147231e.
-    has_no_record: bool,
     /// The names of the networks' own devices. Routes through them do not count as conflicts.
     own_devices: BTreeSet<String>,
     /// The applied setup; `None` while heddle does not have the shared link's TAP open.
     setup: Option<HostSetup>,
-    /// `setup` as the released getters return it, once one has been called.
-    pub(crate) released_parts: std::sync::OnceLock<(crate::Setup, crate::Networks)>,
     devices: Devices,
     /// The bridges that Docker has rules for.
     docker_bridges: Vec<String>,
@@ -76,20 +72,17 @@ pub struct Host {
 
 impl Host {
     /// Loads the stored host state from a state directory.
-    pub fn open(directory: &Path) -> Self {
-        let stored = Record::load(directory);
-        let has_no_record = stored.is_none();
-        let record = stored.unwrap_or_else(Record::for_this_boot);
+    pub fn open(directory: &Path) -> Result<Self, Unreadable> {
+        let record = Record::load(directory)?;
         let mut devices = Devices::default();
         devices.own_subnets.extend(record.routed.keys());
-        Self {
+        Ok(Self {
             state_dir: Some(directory.into()),
             record,
-            has_no_record,
             devices,
             firewall_watcher: Watcher::new(directory),
             ..Self::default()
-        }
+        })
     }
 
     /// The subnets with a route, and why the others have none.
@@ -205,7 +198,6 @@ impl Host {
 
     /// Returns the published ports of the old setup.
     fn replace_setup(&mut self, setup: Option<HostSetup>) -> Vec<Forward> {
-        self.released_parts.take();
         std::mem::replace(&mut self.setup, setup).map(|old| old.forwards).unwrap_or_default()
     }
 

@@ -60,8 +60,7 @@ impl Host {
             let guard_name = old_record.guarded.as_ref().map(|device| format!("{device}-guard"));
             let table_names =
                 guard_name.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
-            // The first release did not sanitise table names for nft, so look for both spellings.
-            let names = table_names.flat_map(|name| [config::nft_identifier(&name), name]);
+            let names = table_names.map(|name| config::nft_identifier(&name));
             self.tables.extend(names.map(|name| (name, TableWithSets::default())));
         }
         let mut versions_to_enable = Vec::new();

@@ -98,7 +98,7 @@ impl Sets {
     /// `(is_v4, set name)` pairs.
     fn add_snat_subnets(&mut self, setup: &HostSetup) -> Vec<(bool, String)> {
         let add_snat_set = |is_v4| {
-            let has_snat = |device: &NetworkDevice| device.network().translates(is_v4);
+            let has_snat = |device: &NetworkDevice| device.network.translates(is_v4);
             self.add_subnets("masqueraded", setup, is_v4, has_snat).map(|set| (is_v4, set))
         };
         [true, false].into_iter().filter_map(add_snat_set).collect()
@@ -207,8 +207,8 @@ fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
             (GatewayMode::Routed, Some(Match::Protocol(icmp))),
         ];
         for (mode, condition) in open_modes {
-            let open_set = sets
-                .add_subnets("open", setup, is_v4, |device| device.network().mode(is_v4) == mode);
+            let open_set =
+                sets.add_subnets("open", setup, is_v4, |device| device.network.mode(is_v4) == mode);
             rules.extend(open_set.map(|set| {
                 let rule = Rule::new(condition, Action::Accept).if_in(Key::Output, DEVICE_SET);
                 rule.if_in(Key::Destination(is_v4), &set)
@@ -217,7 +217,7 @@ fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
     }
     rules.extend(setup.forwards.iter().flat_map(|forward| direct_access_rules(setup, forward)));
     for device in setup.on_link().filter(|device| !device.is_internal) {
-        let Some((value, mask)) = device.network().accept_mark else { continue };
+        let Some((value, mask)) = device.network.accept_mark else { continue };
         rules.push(Rule::new([Match::Output(device.name.clone())], Action::Accept).if_mark_is(
             Mark::Packet,
             value,
@@ -256,7 +256,7 @@ fn direct_access_rules(setup: &HostSetup, forward: &Forward) -> Vec<Rule> {
     }
     for to in forward.dnat_sockets() {
         let Some(device) = setup.device_of(to.ip()) else { continue };
-        rules.extend(device.network().direct_inputs().map(|input| accept(to, input)));
+        rules.extend(device.network.direct_inputs().map(|input| accept(to, input)));
     }
     rules
 }
@@ -306,7 +306,7 @@ fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (device, is_v4) in setup.on_link().flat_map(|device| [(device, true), (device, false)]) {
         let Some(to) =
-            device.network().snat_address(is_v4).filter(|_| device.network().translates(is_v4))
+            device.network.snat_address(is_v4).filter(|_| device.network.translates(is_v4))
         else {
             continue;
         };
@@ -345,8 +345,8 @@ fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
 fn unfiltered_snat(setup: &HostSetup) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (device, is_v4) in setup.on_link().flat_map(|device| [(device, true), (device, false)]) {
-        if device.network().mode(is_v4) != GatewayMode::Unfiltered
-            || !device.network().translates(is_v4)
+        if device.network.mode(is_v4) != GatewayMode::Unfiltered
+            || !device.network.translates(is_v4)
         {
             continue;
         }

@@ -7,7 +7,6 @@ use config::policy::{AccessRule, Direction, Domain, Policy, Scope, Subject};
 
 /// All rules and settings that apply to one endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EffectivePolicy {
     /// The endpoint's own, which comes first.
     pub endpoint: Option<Arc<Policy>>,

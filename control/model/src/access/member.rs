@@ -190,7 +190,6 @@ impl<'m> Member<'m> {
                 }
                 (!answers.contains(&None)).then_some(true)
             }
-            _ => None,
         }
     }
 

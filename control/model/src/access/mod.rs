@@ -16,7 +16,6 @@ use serde_json::Value;
 use crate::objects::{Endpoint, Model, Network};
 
 pub use effective::EffectivePolicy;
-pub(crate) use member::Local;
 pub use member::Member;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,7 +31,6 @@ pub(crate) struct AccessIndex {
 /// What a host tells the other hosts of a network about one of its endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RemoteIdentity {
     names: Option<ContainerNames>,
     /// Whether it has each selector that a rule asks for. Other labels stay on its host, since they

@@ -140,7 +140,7 @@ fn lan_backends(model: &Model, network: &Network) -> Vec<Warning> {
             warnings.push(Warning::new("service", &service.spec.name, problem, fix));
         }
         for backend in &service.spec.backends {
-            if let BackendTarget::Endpoint(name) = &backend.place
+            if let BackendTarget::Endpoint(name) = &backend.target
                 && model.is_lan_port(name)
                 && model.endpoints.get(name).is_some_and(|port| port.addresses.is_empty())
             {

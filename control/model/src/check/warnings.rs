@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use config::Rule;
 use config::container::is_label;
 use config::policy::{AccessRule, Policy, Subject};
 use config::service::BackendTarget;
@@ -15,7 +14,6 @@ use crate::objects::{Endpoint, Model, Service};
 
 /// A valid setting that is unlikely to work.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Warning {
     /// The kind of the object that has to change: `network`, `port`, `peer` or `service`.
     pub kind: &'static str,
@@ -107,7 +105,7 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
         warnings.extend(service.spec.backends.iter().filter_map(|backend| {
-            let target = &backend.place;
+            let target = &backend.target;
             let name = &service.spec.name;
             let warning = backend_warning(model, service, target)?;
             Some(match target {
@@ -120,15 +118,6 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         }));
     }
     warnings
-}
-
-/// One warning for each unresolved name in the access rules of one network or endpoint.
-pub fn rule_warnings(
-    model: &Model,
-    (segment, owner): (SegmentId, &str),
-    acl: &[Rule],
-) -> Vec<String> {
-    policy_warnings(model, (segment, owner), &Policy::from_acl(acl))
 }
 
 /// One warning for each name of a heddle object that a policy has and the model lacks. Containers
@@ -149,11 +138,6 @@ pub fn policy_warnings(
         )
     };
     names.into_iter().map(format_warning).collect()
-}
-
-/// The names in a rule that match no network, and no endpoint or service of the segment.
-pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> Vec<&'r str> {
-    rule.names().filter(|name| !is_known(model, segment, name)).collect()
 }
 
 /// The subjects of a rule of `policy` that name nothing. `owner` is the endpoint that has the

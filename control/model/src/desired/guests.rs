@@ -41,7 +41,7 @@ impl Desired {
             self.validator.add_standby_config(&config)?;
             self.ports.push((origin, Arc::new(config.standby_port())));
         } else {
-            self.insert_port(origin, Arc::new(port))?;
+            self.add_port(origin, Arc::new(port))?;
         }
         self.guests.insert(config.name.clone(), DesiredGuest { origin, config, is_standby });
         Ok(())

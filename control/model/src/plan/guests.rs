@@ -70,15 +70,7 @@ impl Planner<'_> {
         let mut learned_addresses = state.learned_addresses;
         learned_addresses
             .retain(|ip| !is_standby && self.keep_learned(&network.name, (*ip).into()));
-        #[expect(deprecated, reason = "the field is released")]
-        Some(Guest {
-            spec: config.as_ref().into(),
-            config,
-            mac,
-            is_standby,
-            uses_lan_dhcp,
-            learned_addresses,
-        })
+        Some(Guest { config, mac, is_standby, uses_lan_dhcp, learned_addresses })
     }
 
     /// Gives an endpoint the addresses that its LAN has assigned: a lease, and static

@@ -12,7 +12,6 @@ use super::planner::Planner;
 use super::published::{AllocatedPorts, ListenerKey, PublishedRecord};
 use crate::ipam::{self, Ipam};
 use crate::objects::{Change, Model};
-use crate::released::model::ModelView;
 use crate::service::{DrainRecord, Drains};
 use crate::{Desired, IdError, Ids, Link, PlanError, VniRecord};
 
@@ -32,14 +31,12 @@ pub struct Inventory {
     pub(crate) has_fallback_mac: bool,
     /// The state of the underlay's device that this inventory was planned for.
     pub(crate) link: Link,
-    pub(crate) released: ModelView,
 }
 
 /// The transition from one inventory to the next. It takes effect once `records`, `vnis`, `drains`
 /// and `published` are stored. Then `next` replaces the inventory, and the `retired` IDs are
 /// released when no worker uses them any more.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Plan {
     /// The resulting inventory.
     pub next: Inventory,
@@ -151,23 +148,14 @@ impl Inventory {
         now: Duration,
     ) -> Result<Plan, Vec<PlanError>> {
         // Start with an empty model, and keep only the allocators' state.
-        let Self { ids, ipam, vnis, drains, published_ports, released, .. } = self.clone();
+        let Self { ids, ipam, vnis, drains, published_ports, .. } = self.clone();
         let avoided_peers = self.model.avoided_peers.clone();
         let lan_state = self.model.lan_state.clone();
         let inherited_health = self.model.inherited_health.clone();
         let model = Model { avoided_peers, lan_state, inherited_health, ..Model::default() };
         let link = link.clone();
-        let mut next = Self {
-            model,
-            ids,
-            ipam,
-            vnis,
-            drains,
-            published_ports,
-            link,
-            released,
-            ..Self::default()
-        };
+        let mut next =
+            Self { model, ids, ipam, vnis, drains, published_ports, link, ..Self::default() };
         if desired.keeps_remotes {
             next.copy_remotes(self);
         }

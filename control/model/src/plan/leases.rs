@@ -91,7 +91,7 @@ impl Planner<'_> {
     /// service. Of the services that share a VIP, as `explicit_vips` lists them, one has the lease.
     pub(super) fn claim_vips(
         &mut self,
-        spec: &config::Service,
+        spec: &config::ServiceConfig,
         explicit_vips: &HashSet<(&str, IpAddr)>,
     ) {
         let network = self.next.model.networks.get(&spec.network).cloned();
@@ -144,7 +144,7 @@ impl Planner<'_> {
         }
     }
 
-    pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
+    pub(super) fn allocate_vips(&mut self, spec: &config::ServiceConfig) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
         let network = &network.spec;
         let owner = service::lease_owner(&spec.name);

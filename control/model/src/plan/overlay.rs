@@ -211,7 +211,7 @@ impl Planner<'_> {
     /// Excludes the addresses of other hosts' endpoints and services from local allocation.
     pub(crate) fn exclude_remote_addresses(&mut self, desired: &Desired) {
         let ipam = &mut self.next.ipam;
-        let mark_vips = |service: &config::Service, is_remote, ipam: &mut Ipam| {
+        let mark_vips = |service: &config::ServiceConfig, is_remote, ipam: &mut Ipam| {
             for vip in service.vips.iter().filter(|_| service.host.is_some()) {
                 ipam.mark_remote_address(&service.network, *vip, is_remote);
             }
@@ -242,7 +242,7 @@ impl Planner<'_> {
             let remote_has_ip = |remote: &config::Remote| {
                 remote.network == network && remote.addresses.iter().any(|a| a.ip == address)
             };
-            let service_has_ip = |spec: &config::Service| {
+            let service_has_ip = |spec: &config::ServiceConfig| {
                 spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
             };
             let kept_remotes = self.next.model.remotes.values().map(|remote| &remote.spec);

@@ -133,6 +133,7 @@ impl<'a> Planner<'a> {
             host_generation: self.next.ids.generation(gateway_port),
             gateway_mac: config.gateway_mac(),
             publishes,
+            is_closed: desired.closed_networks.contains(name),
             spec: Arc::new(config),
         };
         self.plan.records.extend(self.next.ipam.configure_network(&network.spec));

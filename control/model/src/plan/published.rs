@@ -30,7 +30,7 @@ pub struct PublishedRecord {
 }
 
 /// Whether a service has an automatic published port, or an explicit one in the allocation range.
-pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
+pub(crate) fn affects_port_allocation(spec: &config::ServiceConfig) -> bool {
     let overlaps_auto_range = |ports: RangeInclusive<u16>| {
         ports.start() <= ALLOCATION_RANGE.end() && ALLOCATION_RANGE.start() <= ports.end()
     };
@@ -39,7 +39,7 @@ pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
 }
 
 pub(crate) fn resolved_listeners(
-    spec: &config::Service,
+    spec: &config::ServiceConfig,
     allocations: &AllocatedPorts,
 ) -> Vec<Listener> {
     let resolve_port = |listener: &Listener| {
@@ -55,7 +55,7 @@ fn with_published_port(listener: Listener, port: u16) -> Listener {
     Listener { published, ..listener }
 }
 
-fn listener_key(spec: &config::Service, listener: &Listener) -> ListenerKey {
+fn listener_key(spec: &config::ServiceConfig, listener: &Listener) -> ListenerKey {
     (spec.name.clone(), listener.protocol, listener.port)
 }
 
@@ -64,7 +64,7 @@ impl Planner<'_> {
     /// listener keeps the port that it has.
     pub(crate) fn allocate_published_ports(
         &mut self,
-        services: &[&config::Service],
+        services: &[&config::ServiceConfig],
         occupied_ports: &BTreeSet<(u8, u16)>,
     ) {
         let ports =

@@ -33,7 +33,7 @@ pub(crate) fn update_drains(
     let new_drains = service.into_iter().flat_map(|service| {
         let statuses = service.spec.backends.iter().zip(&service.standings);
         statuses
-            .filter_map(|(backend, status)| Some((backend.place.clone(), status.drains_since?)))
+            .filter_map(|(backend, status)| Some((backend.target.clone(), status.drains_since?)))
             .chain(service.removed.clone())
     });
     let changes = map_changes(&old_drains.collect(), &new_drains.collect());
@@ -68,7 +68,7 @@ impl Inventory {
     /// [`PlanError::Vip`] if a subnet is exhausted.
     pub fn free_vips(
         &self,
-        service: &config::Service,
+        service: &config::ServiceConfig,
         now: Duration,
     ) -> Result<Vec<IpAddr>, PlanError> {
         let Some(network) = self.model.networks.get(&service.network) else {
@@ -89,7 +89,7 @@ impl Inventory {
     ) -> Option<Plan> {
         self.change_status(services, |service| {
             for (backend, status) in service.spec.backends.iter().zip(&mut service.standings) {
-                let now_failing = is_failing(&service.spec.name, &backend.place);
+                let now_failing = is_failing(&service.spec.name, &backend.target);
                 status.is_failing = now_failing.unwrap_or(status.is_failing);
             }
         })
@@ -105,7 +105,7 @@ impl Inventory {
         self.change_status(services, |service| {
             let spec = Arc::clone(&service.spec);
             for (index, backend) in spec.backends.iter().enumerate() {
-                let target = &backend.place;
+                let target = &backend.target;
                 let Some((is_failing, ports)) = health(service, target, &service.standings[index])
                 else {
                     continue;
@@ -196,19 +196,21 @@ impl Planner<'_> {
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
         let mut standings = Service::backend_statuses(old, spec, drain_start, self.now);
         if spec.health.is_some() {
-            let known = old.iter().flat_map(|old| &old.spec.backends).map(|backend| &backend.place);
+            let known =
+                old.iter().flat_map(|old| &old.spec.backends).map(|backend| &backend.target);
             let known = BTreeSet::from_iter(known);
             let backends = spec.backends.iter().zip(&mut standings);
-            for (backend, status) in backends.filter(|(it, _)| !known.contains(&it.place)) {
-                status.is_failing = self.starts_as_failing(&spec.name, &backend.place);
+            for (backend, status) in backends.filter(|(it, _)| !known.contains(&it.target)) {
+                status.is_failing = self.starts_as_failing(&spec.name, &backend.target);
             }
         }
         let removed = Service::removed_backends(old, spec, drains, self.now);
         let mut failing_ports = old.map(|old| old.failing_ports.clone()).unwrap_or_default();
         failing_ports.retain(|(target, _)| {
-            spec.health_options.each_port && spec.backends.iter().any(|it| it.place == *target)
+            spec.health.as_ref().is_some_and(|health| health.each_port)
+                && spec.backend(target).is_some()
         });
-        let targets = spec.backends.iter().map(|backend| &backend.place);
+        let targets = spec.backends.iter().map(|backend| &backend.target);
         let targets = targets.chain(removed.iter().map(|(target, _)| target));
         let traffic = match old {
             _ if !self.next.model.can_have_lan(network) => BackendTraffic::default(),
@@ -257,7 +259,7 @@ const OWNER_PREFIX: &str = "service ";
 /// Whether a service keeps a leased address. It keeps its explicit VIPs or, if there are none, the
 /// first address in each subnet with a gateway, which is also added to `kept`.
 pub(crate) fn keeps_vip(
-    service: &config::Service,
+    service: &config::ServiceConfig,
     network: &config::NetworkConfig,
     address: IpAddr,
     kept: &mut Vec<IpNet>,
@@ -280,7 +282,7 @@ fn needs_vip(subnet: &config::Subnet, kept_vips: &[IpNet]) -> bool {
 /// Allocates an automatic VIP in each subnet that has a gateway and no address in `kept`.
 pub(crate) fn allocate_vips(
     ipam: &mut Ipam,
-    service: &config::Service,
+    service: &config::ServiceConfig,
     network: &config::NetworkConfig,
     kept: &[IpNet],
     now: Duration,

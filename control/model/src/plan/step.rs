@@ -75,7 +75,6 @@ impl Plan {
         remote: &config::Remote,
         body: &serde_json::Value,
     ) -> Option<Self> {
-        self.next.released.clear();
         let model = &mut self.next.model;
         if let Some(identity) = RemoteIdentity::from_body(body) {
             model.access_index.remotes.insert(remote_key(remote), identity);
@@ -335,7 +334,7 @@ impl Planner<'_> {
         if old.into_iter().chain(new).any(|spec| published::affects_port_allocation(spec)) {
             let others = self.next.model.services.clone();
             let specs = others.values().map(|service| &service.spec).chain(new);
-            let specs = Vec::from_iter(specs.map(|spec| &*spec.spec));
+            let specs = Vec::from_iter(specs.map(|spec| &**spec));
             self.allocate_published_ports(&specs, &BTreeSet::new());
         }
         if let Some(old_service) = &old_service {

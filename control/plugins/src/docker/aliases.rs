@@ -291,11 +291,6 @@ impl<'a> Describer<'a> {
         };
         let Identity { aliases, selectors } = Identity::new(container, endpoint, evidence);
         let mut patch = Keys::new();
-        if current.get(Selectors::KEY).is_none() {
-            // A daemon before version 0.4.0 takes selectors among the aliases.
-            patch.insert("aliases".to_owned(), json!([aliases, selectors].concat()));
-            return patch;
-        }
         if let Some(names) = identity::names(container, evidence) {
             description.names = names;
             description.unconfirmed_labels = identity::unconfirmed_labels(container, &selectors);

@@ -19,11 +19,10 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A managed plugin that runs heddle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct InstalledPlugin {
     /// Its name and tag in the engine.
     pub name: String,
-    /// The version of its program; `None` before 0.5.0.
+    /// The version of its program; `None` if it names none.
     pub version: Option<String>,
 }
 

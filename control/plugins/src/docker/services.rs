@@ -219,22 +219,18 @@ impl Watcher {
     async fn context(&self, status: &Status, swarm: &str) -> Result<Context, SyncError> {
         if status.revision.is_none() {
             let definitions = self.host_services.definitions();
-            let has_older_hosts = !status.members.is_empty();
-            return Ok(Context { definitions, has_older_hosts, ..Context::default() });
+            return Ok(Context { definitions, ..Context::default() });
         }
         let definitions = swarm_api::definitions(&self.client).await?;
         if let Some(recorded) = &definitions.drained {
             drained_nodes::report(&self.engine, &self.client, recorded).await?;
         }
         // A member is bound to its node only by `swarm_setup`, which implies that it follows the
-        // engine's events. While there are older managers, all tasks are listed as they list them,
-        // or each would undo the other's definitions.
+        // engine's events.
         let nodes = status.members.iter().filter_map(|member| member.node_in(swarm));
-        let announcing_nodes = nodes.filter(|_| definitions.shared_ports).map(str::to_owned);
         Ok(Context {
-            announcing_nodes: announcing_nodes.collect(),
-            has_shared_ports: definitions.shared_ports,
-            has_older_hosts: !definitions.shared_ports,
+            announcing_nodes: nodes.map(str::to_owned).collect(),
+            has_shared_ports: true,
             definitions: definitions.services,
         })
     }

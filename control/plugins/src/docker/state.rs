@@ -39,8 +39,8 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) shared_keys: Option<Keys>,
     /// Whether published ports are also open where the bridge driver opens them: in every routed
-    /// network of a container, and with the engine's settings for direct routing. It is false for
-    /// the networks of versions before 0.4.0, which blocked both.
+    /// network of a container, and with the engine's settings for direct routing.
+    /// A stored network without it blocks both.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) opens_routed_ports: bool,
     /// The keys that the network has from the engine's own settings.

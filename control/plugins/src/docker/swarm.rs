@@ -79,7 +79,7 @@ impl Driver {
         // A name or a VNI that the user has chosen may be taken, which only the cluster can tell.
         if name == object_name(&request.network)
             && !requested.keys.contains_key("vni")
-            && self.is_member_with_catalog().await
+            && self.is_in_cluster().await
             && self.api().await.network(&name).await?.is_none()
         {
             return self.defer_creation(request, params);
@@ -100,7 +100,7 @@ impl Driver {
         if let Some(vni) = network.vni {
             params.insert("vni".to_owned(), vni.to_string().into());
         }
-        // A network of an earlier version keeps the MTU that it was created with.
+        // An existing network keeps the MTU that it was created with.
         if let Some(mtu) = params.get_mut("mtu").filter(|_| derives_mtu)
             && let Some(actual) = network.keys.get("mtu").filter(|mtu| mtu.is_number())
         {
@@ -109,7 +109,7 @@ impl Driver {
         Ok(AllocatedNetwork { options: params })
     }
 
-    async fn is_member_with_catalog(&self) -> bool {
+    async fn is_in_cluster(&self) -> bool {
         swarm_api::status(self.api().await).await.is_ok_and(|status| status.revision.is_some())
     }
 
@@ -156,8 +156,7 @@ impl Driver {
         }
     }
 
-    /// Tells the daemon that the swarm assigns a network's addresses. An older daemon rejects this,
-    /// and reserves them in its cluster.
+    /// Tells the daemon that the swarm assigns a network's addresses.
     pub(super) async fn report_swarm_network(&self, name: &str) {
         let body = json!({ "name": name });
         if let Err(error) = swarm_api::put_swarm(self.api().await, "network", &body).await {
@@ -183,8 +182,7 @@ impl Driver {
         Ok(network)
     }
 
-    /// Updates a network, unless the cluster refuses that because it has older members, or because
-    /// this host is a worker.
+    /// Updates a network, unless the cluster refuses that because this host is a worker.
     async fn try_update(&self, name: &str, patch: &Keys) {
         if let Err(error) = self.api().await.update_network(name, patch).await {
             tracing::debug!(name, %error, "cannot update a swarm network");

@@ -76,8 +76,6 @@ pub(super) type Services = BTreeMap<String, Option<SwarmService>>;
 /// The response of `GET /v1/swarm/services`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Definitions {
-    /// Whether all members accept a published port in several networks.
-    pub(super) shared_ports: bool,
     pub(super) services: Vec<Definition>,
     /// The nodes that are recorded as drained; `None` without floating addresses.
     pub(super) drained: Option<BTreeSet<String>>,
@@ -99,7 +97,7 @@ pub(super) struct Definition {
 impl SwarmService {
     /// The definition that results from this service.
     pub(super) fn to_definition(&self) -> Definition {
-        let ports = config::Service::from_json(json!(self.spec)).map(|service| service.ports);
+        let ports = config::ServiceConfig::from_json(json!(self.spec)).map(|service| service.ports);
         let published = ports.into_iter().flatten().filter(|listener| listener.protocol == TCP);
         let published = published.filter_map(|listener| listener.published);
         Definition {

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
-use client::objects::Keys;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -143,24 +142,22 @@ impl SwarmNetworks {
     async fn update(&self, swarm: &str, listed: &Network, name: &str) -> Result<(), client::Error> {
         let Some(network) = self.client.network(name).await? else { return Ok(()) };
         let options = listed.options.as_ref();
-        let settings = internal_patch(listed.internal, &network);
         let host_route = options.and_then(|options| options.host_route.as_deref());
         let asks_for_route =
             host_route.is_some_and(|text| flag(HOST_ROUTE_OPTION, text) == Ok(true));
-        let mut marks = Keys::new();
+        let mut patch = internal_patch(listed.internal, &network);
         if network.keys.get("swarm").is_none_or(|id| id != swarm) {
-            marks.insert("swarm".to_owned(), swarm.into());
+            patch.insert("swarm".to_owned(), swarm.into());
         }
         let is_marked = network.keys.get("swarm_subnet") == Some(&Value::Bool(true));
         if let Some(is_swarm_subnet) = self.is_swarm_subnet.get(&listed.id) {
             let needs_mark = *is_swarm_subnet && !asks_for_route && network.parent.is_none();
             if needs_mark != is_marked {
-                marks.insert("swarm_subnet".to_owned(), json!(needs_mark.then_some(true)));
+                patch.insert("swarm_subnet".to_owned(), json!(needs_mark.then_some(true)));
             }
         }
-        // The marks are a change of their own, because a cluster with older members refuses them.
-        for patch in [settings, marks].iter().filter(|patch| !patch.is_empty()) {
-            self.client.update_network(name, patch).await?;
+        if !patch.is_empty() {
+            self.client.update_network(name, &patch).await?;
         }
         Ok(())
     }

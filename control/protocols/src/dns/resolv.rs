@@ -37,7 +37,6 @@ pub struct UnusableLine {
 
 /// Why a `nameserver` line is unusable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum LineFault {
     /// White space precedes the keyword.
     #[error("`nameserver` must be at the start of the line")]

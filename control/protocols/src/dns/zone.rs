@@ -20,7 +20,6 @@ pub struct Zones {
     model: Model,
     zones: HashMap<SegmentId, Zone>,
     segments_by_port: HashMap<PortId, SegmentId>,
-    pub(crate) released: crate::released::NetworkViews,
 }
 
 #[derive(Default)]
@@ -77,7 +76,6 @@ impl Zones {
             self.apply(change);
         }
         self.model = model;
-        self.released = Default::default();
     }
 
     /// The segment of the network whose host stack port is `host`.
@@ -87,10 +85,6 @@ impl Zones {
 
     pub(crate) fn model(&self) -> &Model {
         &self.model
-    }
-
-    pub(crate) fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
-        self.zones.values().filter_map(|zone| zone.network.as_ref())
     }
 
     /// The network of a segment.
@@ -282,7 +276,7 @@ impl NameMatch<'_> {
     /// The SRV targets for a port of a service.
     pub fn servers(&self, port: u16, protocol: u8) -> Vec<SrvTarget> {
         let Some(service) = self.service() else { return Vec::new() };
-        let mut listeners = config::Service::distinct_listeners(&service.spec.ports)
+        let mut listeners = config::ServiceConfig::distinct_listeners(&service.spec.ports)
             .filter(|listener| listener.protocol == protocol);
         let Some(listener) = listeners.find(|listener| listener.ports().contains(&port)) else {
             return Vec::new();
@@ -336,8 +330,8 @@ fn active_backends<'m>(
         .filter(|(_, eligibility, weight)| *eligibility == BackendEligibility::All && *weight > 0);
     active_backends.filter_map(move |(backend, _, weight)| {
         let backend_socket = |v4| {
-            let endpoint = model.backend(service.segment, &backend.place, (v4, port));
-            let external = || Some(model.external_backend(service, &backend.place, (v4, port))?.0);
+            let endpoint = model.backend(service.segment, &backend.target, (v4, port));
+            let external = || Some(model.external_backend(service, &backend.target, (v4, port))?.0);
             endpoint.map(|(socket, _)| socket).or_else(external)
         };
         let sockets: Vec<SocketAddr> =

@@ -22,7 +22,6 @@ const SOLICITED_NODES: u128 = 0xff02_0000_0000_0000_0000_0001_ff00_0000;
 
 /// A valid message that concerns who may use an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Discovery {
     /// A router advertises these prefixes of the link, each with its valid lifetime.
     Prefixes(Vec<(Ipv6Net, Duration)>),

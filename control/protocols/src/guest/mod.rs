@@ -26,7 +26,6 @@ pub use settings::Settings;
 
 /// A frame that concerns a guest or a port, as the control thread gets it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Event {
     /// The guest's port. For a notice or a flood's copy, the host stack's port in the network, or else the ingress
     /// port.
@@ -43,7 +42,6 @@ pub struct Event {
 
 /// The content of a punted frame.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Message {
     /// A message of a DHCP client or server.
     Dhcp(dhcp::Message),

@@ -20,7 +20,6 @@ const MAX_LEN: usize = 512;
 /// A message between heddle hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Notice {
     /// A guest is on the sending host. Of two such notices, the one with the lower age holds.
     Location {

@@ -54,7 +54,6 @@ enum State {
 
 /// What the caller has to do for the guest with a MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Action {
     /// Send a router solicitation to the LAN.
     SolicitRouters,

@@ -20,18 +20,19 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    pub(crate) fn new(CheckSpec { target, options, .. }: &CheckSpec) -> Self {
-        let request = match &target.rule.check {
-            Check::Http(path) => {
-                let host = options.host.clone().unwrap_or_else(|| target.at.to_string());
+    pub(crate) fn new(CheckSpec { target, .. }: &CheckSpec) -> Self {
+        let rule = &target.rule;
+        let request = match &rule.path {
+            Some(path) => {
+                let host = rule.host.clone().unwrap_or_else(|| target.at.to_string());
                 format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").into()
             }
-            _ => options.request.as_ref().map(Payload::to_bytes).unwrap_or_default(),
+            None => rule.request.as_ref().map(Payload::to_bytes).unwrap_or_default(),
         };
         let mut exchange = Self { output: request, tls: None, reply: Vec::new(), tls_error: None };
-        if options.uses_tls {
+        if rule.check == Check::Https {
             let request = std::mem::take(&mut exchange.output);
-            match tls::connect(options.host.as_deref(), target.at.ip()) {
+            match tls::connect(rule.host.as_deref(), target.at.ip()) {
                 Ok(connection) => {
                     let connection = exchange.tls.insert(Box::new(connection));
                     // rustls keeps up to 64 KiB until the handshake has ended.
@@ -65,31 +66,29 @@ impl Exchange {
         }
         let has_ended = has_ended || self.reply.len() >= MAX_REPLY_BYTES;
         let closed = || has_ended.then_some(Err((CheckFailure::Closed, None)));
-        let expected = spec.options.reply.as_ref();
-        if !matches!(spec.target.rule.check, Check::Http(_)) {
+        let expected = spec.target.rule.reply.as_ref();
+        if !matches!(spec.target.rule.check, Check::Http | Check::Https) {
             return match expected {
                 None => self.output.is_empty().then_some(Ok(())).or_else(closed),
                 Some(_) if self.reply.is_empty() => closed(),
                 Some(expected) => compare(expected, &self.reply, has_ended),
             };
         }
-        let Some(status) = http::status(&self.reply) else { return closed() };
-        match (status, expected) {
-            (None, _) => Some(Err((CheckFailure::Strange, None))),
-            (Some(status), _) if !spec.options.accepts_status(status) => {
-                Some(Err((CheckFailure::Status(status), None)))
-            }
-            (_, None) => Some(Ok(())),
-            (_, Some(expected)) => {
-                let (body, is_complete) = http::body(&self.reply).unwrap_or_default();
-                compare(expected, &body, has_ended || is_complete)
-            }
+        let response = match http::Response::parse(&self.reply) {
+            Ok(Some(response)) => response,
+            Ok(None) => return closed(),
+            Err(_) => return Some(Err((CheckFailure::Strange, None))),
+        };
+        if !spec.target.rule.accepts_status(response.status) {
+            return Some(Err((CheckFailure::Status(response.status), None)));
         }
+        let Some(expected) = expected else { return Some(Ok(())) };
+        compare(expected, &response.body, has_ended || response.is_complete)
     }
 
     /// The failure of a check that has timed out.
     pub(crate) fn timeout_failure(&self, spec: &CheckSpec) -> Failure {
-        match spec.options.reply.is_some() && !self.reply.is_empty() {
+        match spec.target.rule.reply.is_some() && !self.reply.is_empty() {
             true => unexpected_reply(),
             false => (CheckFailure::Silent, None),
         }
@@ -97,7 +96,7 @@ impl Exchange {
 
     /// The result of a UDP check that has got this reply.
     pub(crate) fn datagram_outcome(spec: &CheckSpec, reply: &[u8]) -> Result<(), Failure> {
-        let outcome = spec.options.reply.as_ref().and_then(|it| compare(it, reply, true));
+        let outcome = spec.target.rule.reply.as_ref().and_then(|it| compare(it, reply, true));
         outcome.unwrap_or(Ok(()))
     }
 }

@@ -1,44 +1,58 @@
 //! What an HTTP check needs of a response (RFC 9112), which may still be incomplete.
 
-/// The length of `HTTP/1.1 200`.
-const STATUS_END: usize = 12;
+use httparse::{EMPTY_HEADER, ParserConfig, Status, parse_chunk_size};
 
-/// The status code; `Some(None)` if the response is not HTTP.
-pub(super) fn status(response: &[u8]) -> Option<Option<u16>> {
-    let line = str::from_utf8(response.get(..STATUS_END)?).ok();
-    Some(
-        line.filter(|line| line.starts_with("HTTP/1."))
-            .and_then(|line| line.get(9..)?.parse().ok()),
-    )
+/// A response whose status line has arrived.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Response {
+    pub(super) status: u16,
+    /// The body as far as it has arrived.
+    pub(super) body: Vec<u8>,
+    pub(super) is_complete: bool,
 }
 
-/// The body as far as it has arrived, and whether it is complete.
-pub(super) fn body(response: &[u8]) -> Option<(Vec<u8>, bool)> {
-    let (head, body) = split_at(response, b"\r\n\r\n")?;
-    let head = String::from_utf8_lossy(head).to_ascii_lowercase();
-    let field = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    if field("transfer-encoding:").is_some_and(|coding| coding.ends_with("chunked")) {
-        return Some(join_chunks(body));
+impl Response {
+    /// `None` until the status code has arrived.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Option<Self>, httparse::Error> {
+        let mut headers = vec![EMPTY_HEADER; bytes.split(|byte| *byte == b'\n').count()];
+        let mut head = httparse::Response::new(&mut headers);
+        let mut parser = ParserConfig::default();
+        let progress =
+            parser.ignore_invalid_headers_in_responses(true).parse_response(&mut head, bytes);
+        // The status decides most checks, whatever follows it.
+        let Some(status) = head.code else { return progress.map(|_| None) };
+        let Ok(Status::Complete(head_len)) = progress else {
+            return Ok(Some(Self { status, ..Self::default() }));
+        };
+        let field = |name: &str| {
+            let header =
+                head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+            Some(String::from_utf8_lossy(header.value).to_ascii_lowercase())
+        };
+        let rest = &bytes[head_len..];
+        let (body, is_complete) =
+            if field("transfer-encoding").is_some_and(|coding| coding.ends_with("chunked")) {
+                join_chunks(rest)
+            } else {
+                let length = field("content-length").and_then(|length| length.parse().ok());
+                (rest.to_vec(), length.is_some_and(|length: usize| rest.len() >= length))
+            };
+        Ok(Some(Self { status, body, is_complete }))
     }
-    let length = field("content-length:").and_then(|length| length.parse().ok());
-    Some((body.to_vec(), length.is_some_and(|length: usize| body.len() >= length)))
 }
 
 fn join_chunks(mut rest: &[u8]) -> (Vec<u8>, bool) {
     let mut body = Vec::new();
-    while let Some((line, tail)) = split_at(rest, b"\r\n") {
-        let line = String::from_utf8_lossy(line);
-        let size = usize::from_str_radix(line.split(';').next().unwrap_or_default().trim(), 16);
-        let Ok(size @ 1..) = size else { return (body, true) };
+    loop {
+        let (start, size) = match parse_chunk_size(rest) {
+            Ok(Status::Partial) => return (body, false),
+            Ok(Status::Complete((_, 0))) | Err(_) => return (body, true),
+            Ok(Status::Complete((start, size))) => (start, size.try_into().unwrap_or(usize::MAX)),
+        };
+        let tail = &rest[start..];
         body.extend_from_slice(&tail[..size.min(tail.len())]);
         rest = tail.get(size.saturating_add(2)..).unwrap_or_default();
     }
-    (body, false)
-}
-
-fn split_at<'b>(bytes: &'b [u8], separator: &[u8]) -> Option<(&'b [u8], &'b [u8])> {
-    let index = bytes.windows(separator.len()).position(|part| part == separator)?;
-    Some((&bytes[..index], &bytes[index + separator.len()..]))
 }
 
 #[cfg(test)]
@@ -50,14 +64,17 @@ mod tests {
         let chunked =
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a\r\nre\r\n3\r\nady\r\n0\r\n";
         for (response, expected) in [
-            (chunked, Some(("ready", true))),
-            (&chunked[..chunked.len() - 7], Some(("rea", false))),
-            ("HTTP/1.1 200 OK\r\ncontent-length:2\r\n\r\nok", Some(("ok", true))),
-            ("HTTP/1.0 200 OK\r\n\r\nok", Some(("ok", false))),
-            ("HTTP/1.1 200 OK\r\nServer: ok\r\n", None),
+            (chunked, ("ready", true)),
+            (&chunked[..chunked.len() - 7], ("rea", false)),
+            ("HTTP/1.1 200 OK\r\ncontent-length:2\r\n\r\nok", ("ok", true)),
+            ("HTTP/1.0 200\nbad header\n\nok", ("ok", false)),
+            ("HTTP/1.1 200 OK\r\nServer: ok\r\n", ("", false)),
         ] {
-            let expected = expected.map(|(text, is_complete)| (text.into(), is_complete));
-            assert_eq!(body(response.as_bytes()), expected, "{response}");
+            let expected =
+                Response { status: 200, body: expected.0.into(), is_complete: expected.1 };
+            assert_eq!(Response::parse(response.as_bytes()), Ok(Some(expected)), "{response}");
         }
+        assert_eq!(Response::parse(b"HTTP/1.1 2"), Ok(None));
+        assert!(Response::parse(b"SSH-2.0-OpenSSH").is_err());
     }
 }

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use config::Health;
-use config::service::{BackendTarget, HealthOptions};
+use config::service::BackendTarget;
 use dataplane::ids::MacAddr;
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -31,7 +31,7 @@ pub struct Target {
     pub at: SocketAddr,
     /// The backend's MAC address.
     pub mac: MacAddr,
-    /// The kind of check, its interval and its thresholds.
+    /// The check.
     pub rule: Health,
 }
 
@@ -40,8 +40,6 @@ pub struct Target {
 pub struct CheckSpec {
     /// The backend, and the schedule.
     pub target: Target,
-    /// What is sent and expected.
-    pub options: HealthOptions,
     /// The first port of the listener that the result applies to; `None` for all listeners.
     pub listener: Option<u16>,
     /// `None` for an endpoint.
@@ -73,7 +71,6 @@ pub type CheckPaths = BTreeMap<IpAddr, CheckPath>;
 
 /// The addresses by which the checks of an external backend leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CheckPath {
     /// The source address.
     pub source: IpAddr,

@@ -73,7 +73,7 @@ impl RiseFall {
 
 #[cfg(test)]
 mod tests {
-    use config::service::Service;
+    use config::service::ServiceConfig;
     use proptest::prelude::*;
 
     use super::*;
@@ -83,7 +83,7 @@ mod tests {
             "name": "s", "network": "web", "ports": [{ "target": 80 }],
             "health": { "check": "tcp", "interval": "2s", "rise": rise, "fall": fall },
         });
-        Service::from_json(service).unwrap().health.unwrap()
+        ServiceConfig::from_json(service).unwrap().health.unwrap()
     }
 
     proptest! {

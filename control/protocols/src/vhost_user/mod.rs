@@ -37,7 +37,6 @@ pub struct Session {
 
 /// The rings that workers have to serve.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Rings {
     /// The guest's memory and features.
     pub device: Arc<Device>,
@@ -55,7 +54,6 @@ pub struct SessionHandoff<F> {
 
 /// Why a session has ended.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The front-end has closed the connection.
     #[error("the connection is closed")]

@@ -1,4 +1,4 @@
-//! `heddle perf gen`: the traffic generator. `heddle perf search` shares the options of its devices
+//! `heddle gen`: the traffic generator. `heddle perf search` shares the options of its devices
 //! and its stream.
 
 mod devices;

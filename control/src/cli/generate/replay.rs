@@ -1,4 +1,4 @@
-//! The options of `heddle perf gen --replay`.
+//! The options of `heddle gen --replay`.
 
 use std::fs::File;
 use std::io::{BufReader, Seek};

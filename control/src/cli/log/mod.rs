@@ -1,7 +1,5 @@
 //! Logging setup: one line per event on standard error, filtered by `HEDDLE_LOG`.
 
-mod released;
-
 use std::fmt;
 use std::io::IsTerminal;
 
@@ -23,9 +21,8 @@ const LIBRARY_DIRECTIVES: &str = "openraft=off";
 pub(super) fn start() {
     let parse_filter =
         |directives: &str| EnvFilter::try_new(format!("{LIBRARY_DIRECTIVES},{directives}")).ok();
-    let env_filter = std::env::var(FILTER_VARIABLE)
-        .ok()
-        .and_then(|directives| parse_filter(&released::translate(&directives)));
+    let env_filter =
+        std::env::var(FILTER_VARIABLE).ok().and_then(|directives| parse_filter(&directives));
     let filter = env_filter.or_else(|| parse_filter("info")).unwrap_or_default();
     let use_colour = std::io::stderr().is_terminal();
     let subscriber = tracing_subscriber::fmt()

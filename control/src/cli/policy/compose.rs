@@ -92,7 +92,6 @@ impl StoppedContainer {
                 kinds.any(|([own, service], name)| has(own, project) && has(service, &name))
                     || project.is_empty() && has_name(name)
             }
-            _ => false,
         }
     }
 }

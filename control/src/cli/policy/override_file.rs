@@ -14,15 +14,6 @@ use super::outline::{Entry, Mapping, Value, is_content};
 
 const MARKER: &str = "--- # heddle policy suggest";
 const OVERRIDDEN_MARKER: &str = "--- # The suggested rules below override each `acl` here.";
-/// Parts of the comments that version 0.5.1 wrote without [`NOTE_PREFIX`].
-const EARLIER_NOTES: [&str; 6] = [
-    "\" was not observed, and gets no rules.",
-    "\" has a name, restart the service while observing",
-    "\" directly, past the DNS filter",
-    " would stand for several of these names",
-    "# a rule for a domain's port 53 is for",
-    "# the log has missed some of its traffic",
-];
 /// The keys that make an entry of `services` a service by itself.
 const DEFINING_KEYS: [&str; 4] = ["image", "build", "extends", "provider"];
 
@@ -142,7 +133,6 @@ impl Document {
                 || text == "---"
                 || text.starts_with(HEADING)
                 || text.starts_with(NOTE_PREFIX)
-                || text.starts_with('#') && EARLIER_NOTES.iter().any(|note| text.contains(note))
         };
         let own_lines = lines.iter().map(|line| line.trim_end()).filter(|it| !is_generated(it));
         let mapping = is_suggestion.then(|| Mapping::parse(&Vec::from_iter(own_lines))).flatten();

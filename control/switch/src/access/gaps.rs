@@ -19,7 +19,6 @@ use crate::plane::netns_path;
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
-#[non_exhaustive]
 pub struct Gap {
     /// The container's name, or else the endpoint's. For a network's rules, `network NAME`.
     pub container: String,

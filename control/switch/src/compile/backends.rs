@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use config::Balance;
+use config::service::Algorithm;
 use config::service::{Listener, OnFailure, State};
 use dataplane::wire::protocol;
 use model::BackendEligibility::{All, Nothing, Old, Rest};
@@ -49,12 +49,13 @@ pub(super) fn backends(
         Some((Backend { socket: address.into(), station, weight }, is_on_this_host))
     };
     let is_tcp = listener.protocol == protocol::TCP;
-    let drains_failed = is_tcp && service.spec.health_options.on_failure == OnFailure::Drain;
+    let drains_failed = is_tcp
+        && service.spec.health.as_ref().is_some_and(|health| health.on_failure == OnFailure::Drain);
     let mut without_new_connections = Vec::from_iter(service.removed.iter().map(|(it, _)| it));
     let mut candidates = Vec::new();
     let weighted_backends = model.weighted_backends_at(service, Some(scope));
     for ((backend, eligibility, weight), status) in weighted_backends.zip(&service.standings) {
-        let target = &backend.place;
+        let target = &backend.target;
         if eligibility == Nothing {
             let is_kept = drains_failed && backend.state != State::Down && !status.is_drained;
             without_new_connections.extend(is_kept.then_some(target));
@@ -66,7 +67,7 @@ pub(super) fn backends(
         .iter()
         .filter(|(eligibility, (backend, _))| *eligibility == All && backend.weight > 0);
     let has_active = active_backends.clone().next().is_some();
-    let prefers_local = service.spec.sharing.balance == Balance::LocalFirst
+    let prefers_local = service.spec.balancing.algorithm == Algorithm::LocalFirst
         && active_backends.any(|(_, (_, is_on_this_host))| *is_on_this_host);
     let with_weight = |(eligibility, (backend, is_on_this_host)): (_, (_, bool))| match eligibility
     {

@@ -41,7 +41,6 @@ fn direct_egress(model: &Model, paths: &PeerPaths) -> Option<DirectEgress> {
         station: underlay.mac,
         addresses: underlay.addresses().map(Address::from).collect(),
         hops: Arc::clone(hops),
-        masquerades: false,
         returns: underlay.spec.direct_return,
     })
 }

@@ -24,7 +24,7 @@ pub(super) fn put_host_tables(tables: &mut Tables, model: &Model, paths: &PeerPa
         let network = model.networks.get(network)?;
         let subnet = network.spec.subnets.iter().find(|subnet| subnet.prefix == *prefix)?;
         let subnet = Subnet::new((prefix.network(), prefix.prefix_len()), subnet.gateway);
-        let is_on_link = host_routes.uses_host_port(model, &network.spec.name);
+        let is_on_link = model.host_port(&network.spec.name).is_some();
         Some((if is_on_link { subnet.on_link() } else { subnet }, network.id))
     };
     for network in model.networks.values() {
@@ -49,8 +49,7 @@ pub(super) fn put_host_tables(tables: &mut Tables, model: &Model, paths: &PeerPa
 fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
-    let is_on_link = routes.uses_host_port(model, &network.spec.name)
-        && routes.gateway_ips(&network.spec).next().is_some();
+    let is_on_link = routes.gateway_ips(&network.spec).next().is_some();
     // The TAP's port row may not exist yet, if a later change in this batch adds it.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
         (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),
@@ -82,7 +81,7 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
 
 /// The address at which peers reach this host's published ports in one IP version. It is an
 /// underlay address or the advertised address. Failing that, it is a synthetic alias of the primary
-/// address, which earlier releases do not support.
+/// address.
 fn ingress_entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };

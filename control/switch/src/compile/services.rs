@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use config::BalancingPolicy;
-use config::service::{Algorithm, BackendTarget, Forwarding};
+use config::service::{self, BackendTarget, Forwarding};
 use config::units::Interval;
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
@@ -16,7 +16,7 @@ use model::objects::{Change, Model, Network};
 use pipelines::packet::address::{Address, Socket};
 use pipelines::tables::conntrack::IdleTimeout;
 use pipelines::tables::published::{Frontend, Published};
-use pipelines::tables::services::{Balance, Listener, Options, Service, Services, Settings};
+use pipelines::tables::services::{Algorithm, Listener, Options, Service, Services, Settings};
 use pipelines::tables::{Identity, Tables};
 
 use super::backends::{Selection, backends};
@@ -26,7 +26,7 @@ use crate::adjacency::PeerPaths;
 use crate::shared_ports::{SharedPorts, udp_sharers};
 
 /// The next version of each service that is about to change; `None` if it will be removed.
-pub type NextServices = BTreeMap<String, Option<config::Service>>;
+pub type NextServices = BTreeMap<String, Option<config::ServiceConfig>>;
 
 /// Recompiles the services that have changed, or whose backends or networks have.
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, paths: &PeerPaths) {
@@ -78,7 +78,7 @@ pub(crate) fn close_lost_ports(tables: &Tables, model: &Model, next: &NextServic
 }
 
 /// Whether updating `service` to `next` removes one of its listeners or published ports.
-pub(crate) fn loses_ports(service: &model::objects::Service, next: &config::Service) -> bool {
+pub(crate) fn loses_ports(service: &model::objects::Service, next: &config::ServiceConfig) -> bool {
     let is_port_removed = |port: &ListenerConfig| {
         service.vips.iter().any(|vip| !still_listens(next, *vip, port))
             || port.published.is_some() && !still_publishes(next, port)
@@ -89,7 +89,7 @@ pub(crate) fn loses_ports(service: &model::objects::Service, next: &config::Serv
 }
 
 /// Whether `service` may still listen at `vip` on any of the ports of the listener `old`.
-fn still_listens(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -> bool {
+fn still_listens(service: &config::ServiceConfig, vip: IpAddr, old: &ListenerConfig) -> bool {
     let has_port =
         |new: &ListenerConfig| new.protocol == old.protocol && overlap(new.ports(), old.ports());
     (service.is_allocated() || service.vips.contains(&vip)) && service.ports.iter().any(has_port)
@@ -97,8 +97,8 @@ fn still_listens(service: &config::Service, vip: IpAddr, old: &ListenerConfig) -
 
 /// Whether `service` may still map any of the published ports of the listener `old` to the same
 /// backend ports.
-fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
-    let mut targets = service.backends.iter().map(|backend| &backend.place);
+fn still_publishes(service: &config::ServiceConfig, old: &ListenerConfig) -> bool {
+    let mut targets = service.backends.iter().map(|backend| &backend.target);
     let has_fixed_port = targets.any(|target| matches!(target, BackendTarget::Address(_, Some(_))));
     service.ports.iter().any(|new| {
         (new.protocol, new.published.map(address_slot))
@@ -112,7 +112,7 @@ fn still_publishes(service: &config::Service, old: &ListenerConfig) -> bool {
 /// first one with that target.
 fn tracks_remaining_port(
     service: &model::objects::Service,
-    next: &config::Service,
+    next: &config::ServiceConfig,
     port: &ListenerConfig,
 ) -> bool {
     let has_same_target =
@@ -223,11 +223,10 @@ pub(super) fn put_services<'m>(
             if is_open { backends(model, service, port, selection) } else { Default::default() };
         let options = Options {
             routes_directly: service.spec.forwarding == Forwarding::Direct,
-            is_round_robin: service.spec.algorithm == Algorithm::RoundRobin,
-            affinity_port: affinity_port.filter(|_| service.spec.sharing.affinity.0.is_some()),
+            affinity_port: affinity_port.filter(|_| service.spec.balancing.affinity.0.is_some()),
             traffic,
         };
-        let mut settings = lb_settings(&service.spec.sharing, port.protocol);
+        let mut settings = lb_settings(&service.spec.balancing, port.protocol);
         settings.masquerade |= is_published_udp(port)
             && (needs_on_link_client(model, network, service, port) || shared_ports.contains(port));
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
@@ -251,7 +250,8 @@ pub(super) fn put_services<'m>(
         || all_services().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
     let vip_ports = || {
         all_services().flat_map(|service| {
-            config::Service::distinct_listeners(&service.ports).map(move |port| (service, port))
+            config::ServiceConfig::distinct_listeners(&service.ports)
+                .map(move |port| (service, port))
         })
     };
     let listeners = vip_ports().flat_map(|(service, port)| {
@@ -340,9 +340,10 @@ fn lb_settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
         _ => None,
     };
     Settings {
-        balance: match policy.balance {
-            config::Balance::LeastConnections => Balance::LeastConnections,
-            config::Balance::Maglev | config::Balance::LocalFirst => Balance::Maglev,
+        algorithm: match policy.algorithm {
+            service::Algorithm::Maglev | service::Algorithm::LocalFirst => Algorithm::Maglev,
+            service::Algorithm::LeastConnections => Algorithm::LeastConnections,
+            service::Algorithm::RoundRobin => Algorithm::RoundRobin,
         },
         affinity: policy.affinity.0.map(idle_timeout),
         idle: idle_time.map_or(defaults.idle, idle_timeout),

@@ -103,8 +103,8 @@ fn desired_state((networks, endpoints, shift): &Scenario) -> Desired {
     let mut desired = Desired::default();
     for (number, network) in networks.iter().enumerate() {
         let Some((attachment, options)) = network else { continue };
-        let network = config::Network::from_json(network_body(number, attachment, *options));
-        let _ = desired.add_network(network.unwrap());
+        let network = config::NetworkConfig::from_json(network_body(number, attachment, *options));
+        let _ = desired.add_network(model::Origin::Api, network.unwrap());
     }
     for (number, network) in endpoints.iter().enumerate() {
         let Some(network) = network else { continue };
@@ -122,7 +122,8 @@ fn desired_state((networks, endpoints, shift): &Scenario) -> Desired {
         if let Some(shift) = shift {
             body["mac"] = format!("02:00:00:00:00:0{}", (number + shift) % 9).into();
         }
-        let _ = desired.add_port(config::Port::from_json(body).unwrap());
+        let _ = desired
+            .add_port(model::Origin::Api, config::PortConfig::from_json(body).unwrap().into());
     }
     desired
 }
@@ -184,20 +185,12 @@ impl TestSwitch {
         let (removals, additions): (Vec<_>, _) =
             plan.changes.into_iter().partition(Change::is_removal);
         for changes in [removals, additions] {
-            let released = self.apply_released(&changes, &plan.next);
             self.tables = apply_changes(&self.tables, &changes, model, &paths);
-            assert_eq!(format_tables(&released), format_tables(&self.tables));
         }
         assert_eq!(format_tables(&self.tables), format_tables(&tables_of(model)));
         check_flood_lists(&self.tables);
         self.inventory = plan.next;
         self.inventory.release(&plan.retired).unwrap();
-    }
-
-    #[expect(deprecated, reason = "the released function has to give the same rows")]
-    fn apply_released(&self, changes: &[Change], next: &Inventory) -> Tables {
-        let changes = Vec::from_iter(changes.iter().map(model::Change::from));
-        apply(&self.tables, &changes, next.model(), &PeerPaths::default())
     }
 }
 

@@ -25,7 +25,6 @@ use table::NameTable;
 
 /// A port whose frames can reach the kernel's stack.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Exposure {
     #[error(

@@ -135,7 +135,7 @@ impl Devices {
         self.reply_routes.follow(changes, next);
         self.reply_routes.install(context.instance, next);
         if !additions.is_empty() {
-            context.plane.conntrack.record_owners(additions);
+            context.plane.conntrack.tables.record_owners(additions);
             ports::add(additions, next, context)?;
         }
         Ok(())
@@ -148,8 +148,7 @@ impl Devices {
     }
 
     fn reconcile_isolation(&mut self, events: &LinkEvents, context: &Context<'_>) {
-        // A hot restart can still fail, and an old process of a released version would never remove
-        // the filters.
+        // A hot restart can still fail, and the old process does not know of new filters.
         if !context.plane.is_taking_over() {
             self.isolation.reconcile(events, context.firewall);
         }

@@ -51,9 +51,7 @@ impl Parents {
         ports: &Ports,
         has_link_events: bool,
     ) {
-        // Do not change bridges during a hot restart: an old process of a released version has
-        // sockets bound to the bridge device. If the restart fails, that process also has to
-        // maintain the table of its macvlan filters.
+        // If a hot restart fails, the old process maintains its bridges and macvlan filters again.
         if !plane.is_taking_over() {
             self.bridges.update(model, has_link_events);
             self.macvlans.update(model, ports);

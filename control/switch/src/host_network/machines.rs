@@ -18,7 +18,7 @@ pub(super) fn mark(setup: &mut HostSetup, model: &Model, routes: HostRoutes<'_>)
     let with_lans = model.networks.values().filter(|network| reaches_lan(model, network));
     names.extend(with_lans.map(|network| &network.spec.name));
     for device in &mut setup.devices {
-        device.has_machines = names.contains(&device.network().name);
+        device.has_machines = names.contains(&device.network.name);
     }
     let mut networks = names.into_iter().filter_map(|name| Some(&model.networks.get(name)?.spec));
     setup.shared_link_has_machines = networks.any(|network| {

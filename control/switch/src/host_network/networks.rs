@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use config::service::Listener;
 use config::{GatewayMode, Outside};
-use hostnet::firewall::MappedPort;
 use hostnet::{Forward, NetworkDevice, Publication};
 use model::BackendEligibility;
 use model::objects::{Model, Network, Service};
@@ -25,11 +24,8 @@ pub(super) fn devices(
         let name = &*network.spec.name;
         model.host_port(name).filter(|port| is_served(port))?;
         let mut device = NetworkDevice::of(device_name(settings, spec), network.gateway_mac, spec);
-        let uses_host_port = routes.uses_host_port(model, name);
-        device
-            .addresses
-            .extend(routes.gateway_ips(spec).filter(|_| uses_host_port || spec.bridge().is_some()));
-        device.is_on_link = uses_host_port && !device.addresses.is_empty();
+        device.addresses.extend(routes.gateway_ips(spec));
+        device.is_on_link = !device.addresses.is_empty();
         device.identifies_clients = model.identifies_clients(network.id);
         Some(device)
     };
@@ -44,7 +40,8 @@ pub(super) fn port_forwards(model: &Model, routes: HostRoutes<'_>) -> Vec<Forwar
     let shared_ports = SharedPorts::of(model);
     let mut forwards = Vec::new();
     for service in model.services.values().filter(|service| service.spec.is_published()) {
-        let Some(network) = model.networks.get(&service.spec.network) else { continue };
+        let network = model.networks.get(&service.spec.network);
+        let Some(network) = network.filter(|network| !network.is_closed) else { continue };
         let ip_versions = [true, false].into_iter().filter(|&is_v4| {
             network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4)
                 && may_have_backends(&service.spec, is_v4)
@@ -134,23 +131,14 @@ fn dnat_socket(
     let (backend, _) = service
         .backends()
         .find(|(_, eligibility)| allows_direct_dnat && *eligibility == BackendEligibility::All)?;
-    let (socket, owner) = model.backend(service.segment, &backend.place, (is_v4, listener.port))?;
+    let (socket, owner) =
+        model.backend(service.segment, &backend.target, (is_v4, listener.port))?;
     owner.endpoint.and(Some(socket)).filter(|_| backend.weight > 0)
 }
 
-/// The published ports whose host port number differs from the port number of their DNAT target.
-pub(super) fn mapped_ports(model: &Model) -> Vec<MappedPort> {
-    let listeners = model.services.values().flat_map(|service| {
-        service.ports.iter().map(|listener| service.spec.floating.as_written(*listener))
-    });
-    let port_pair =
-        |listener: Listener| Some((listener.protocol, [listener.published?.port?, listener.port]));
-    listeners.filter_map(port_pair).filter(|(_, [host, target])| host != target).collect()
-}
-
 /// Whether a service's backends can have an address of this IP version.
-pub fn may_have_backends(service: &config::Service, is_v4: bool) -> bool {
-    let may_have_version = |backend: &config::service::Backend| match backend.place {
+pub fn may_have_backends(service: &config::ServiceConfig, is_v4: bool) -> bool {
+    let may_have_version = |backend: &config::service::Backend| match backend.target {
         config::service::BackendTarget::Endpoint(_) => true,
         config::service::BackendTarget::Address(address, _) => address.is_ipv4() == is_v4,
     };

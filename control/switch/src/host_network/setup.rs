@@ -31,7 +31,7 @@ pub(super) fn from_model(
         })
     };
     let link_routes =
-        || routes.routed.iter().filter(|(_, network)| !routes.uses_host_port(model, network));
+        || routes.routed.iter().filter(|(_, network)| model.host_port(network).is_none());
     let subnets: Vec<_> = link_routes().filter_map(to_subnet).collect();
     let to_transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
@@ -104,7 +104,9 @@ fn bridged_subnet(model: &Model, prefix: IpNet, network: &str) -> Option<Bridged
 pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     let networks = model.networks.values();
-    for network in networks.filter(|network| model.has_host_at_gateway(network)) {
+    for network in
+        networks.filter(|network| model.has_host_at_gateway(network) && !network.is_closed)
+    {
         let spec = &network.spec;
         for subnet in &spec.subnets {
             if spec.mode(subnet.is_v4()) != GatewayMode::Isolated

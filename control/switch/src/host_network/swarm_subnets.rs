@@ -16,7 +16,7 @@ impl HostNetwork {
     pub fn is_policy_routed(&self, model: &Model, network: &str, prefix: IpNet) -> bool {
         prefix.addr().is_ipv4()
             && model.networks.get(network).is_some_and(|network| self.uses_marks(&network.spec))
-            && self.routes().uses_host_port(model, network)
+            && model.host_port(network).is_some()
             && self.has_route(network, prefix)
     }
 
@@ -25,7 +25,7 @@ impl HostNetwork {
         let host_ip = link_ips.map(IpNet::addr).find(IpAddr::is_ipv4);
         for device in &mut setup.devices {
             let has_ipv4 = device.addresses.iter().any(|address| address.addr().is_ipv4());
-            if device.is_on_link && has_ipv4 && self.uses_marks(device.network()) {
+            if device.is_on_link && has_ipv4 && self.uses_marks(&device.network) {
                 device.policy_routed = host_ip;
             }
         }

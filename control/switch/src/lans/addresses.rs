@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Instant;
 
+use base::state_files::LAN_ADDRESSES;
 use dataplane::ids::{MacAddr, SegmentId};
 use model::objects::{Model, Network, Service};
 use model::{AddressState, LanAddresses, NetworkAddresses};
@@ -17,21 +18,28 @@ use protocols::snooping::Outgoing;
 use super::cards::{cards, copies, host_device_with, open_cards};
 use crate::plane::{Plane, Ports};
 
-/// The optional [`LanAddresses`] as JSON, in format 1.
-const FILE_NAME: &str = "lan-addresses-1.json";
+/// What [`LAN_ADDRESSES`] has. Null stands for a host that has taken all of its addresses without
+/// probes, and so does a missing file.
+#[derive(serde::Deserialize)]
+struct Stored(Option<LanAddresses>);
 
-/// Records that this host has taken no address yet. Call it for a new state directory: without the
-/// record, the state is that of an older version, which has taken all of its addresses.
+impl Default for Stored {
+    fn default() -> Self {
+        Self(Some(LanAddresses::new()))
+    }
+}
+
+/// Records that this host has taken no address yet. Call it for a new state directory.
 pub fn init_state(state_dir: &Path) {
-    store(state_dir, Some(&LanAddresses::new()));
+    store(state_dir, Stored::default().0.as_ref());
 }
 
 pub(crate) fn load(state_dir: &Path) -> Option<LanAddresses> {
-    base::files::load_json(state_dir, FILE_NAME)?
+    LAN_ADDRESSES.load::<Stored>(state_dir)?.0
 }
 
 pub(crate) fn store(state_dir: &Path, addresses: Option<&LanAddresses>) {
-    base::files::store_json(state_dir, FILE_NAME, &addresses);
+    LAN_ADDRESSES.store_or_log(state_dir, &addresses);
 }
 
 /// The detectors of all addresses. What they have concluded is in the model.

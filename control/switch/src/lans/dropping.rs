@@ -67,7 +67,6 @@ const RECENT_SECS: u32 = 60;
 
 /// A port, or the tunnel from a peer, that drops nearly all that it receives.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Finding {
     /// The port or the peer.
     pub port: PortId,

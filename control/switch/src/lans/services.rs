@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use base::state_files::LANS;
 use dataplane::ids::PortId;
 use model::objects::{Model, Network};
 use model::{LanState, ResolvedHop};
@@ -22,9 +23,6 @@ use protocols::snooping::Outgoing;
 use super::addresses::{self, Detectors, own_vip};
 use super::cards::{copies, members, open_cards};
 use crate::part::Context;
-
-/// The [`LanState`] as JSON, in format 1.
-const FILE_NAME: &str = "lans-1.json";
 
 #[derive(Debug, Default)]
 pub(crate) struct LanServices {
@@ -74,7 +72,7 @@ impl LanServices {
     /// What an earlier process has observed. Only a hot restart keeps the VIPs that were held.
     pub(super) fn restore(&mut self, state_dir: &Path, is_hot_restart: bool) -> LanState {
         self.state_dir = Some(state_dir.to_owned());
-        let mut state: LanState = base::files::load_json(state_dir, FILE_NAME).unwrap_or_default();
+        let mut state: LanState = LANS.load(state_dir).unwrap_or_default();
         state.addresses = addresses::load(state_dir).filter(|_| !self.skips_probes);
         if !is_hot_restart {
             state.held_services.clear();
@@ -109,7 +107,7 @@ impl LanServices {
             addresses::store(directory, state.addresses.as_ref());
         }
         if old.next_hops != state.next_hops || old.held_services != state.held_services {
-            base::files::store_json(directory, FILE_NAME, state);
+            LANS.store_or_log(directory, state);
         }
     }
 

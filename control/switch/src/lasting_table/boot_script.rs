@@ -12,7 +12,6 @@ use base::files::write_private;
 
 /// The section that isolates ports of kind `device`.
 pub(crate) const PORTS_SECTION: &str = "ports";
-/// Versions before 0.5.0 leave it empty.
 const FILE_NAME: &str = "isolated-by-name";
 const HEADING: &str = "# section: ";
 

@@ -3,13 +3,11 @@
 //! both ends.
 
 use std::error::Error;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::flows::Programs;
 use dataplane::time::Tick;
-use model::objects::Change;
 use pipelines::nat::abort::{self, Probe};
 use pipelines::offload::{Outage, Scope};
 use pipelines::tables::Tables;
@@ -21,7 +19,7 @@ use super::conntrack_tables::ConntrackTables;
 use super::offload::FlowOffload;
 use super::proxy::SnatClients;
 use super::workers::Workers;
-use super::{Plane, PlaneError, direct_egress, monotonic};
+use super::{Plane, PlaneError, monotonic};
 
 /// The maximum number of TCP probes sent at once to reset aborted connections. Any further
 /// connections are reset when they next send a segment.
@@ -62,9 +60,6 @@ pub(crate) struct Connections {
     /// The deadline after which connections inherited from a previous process are aborted if their
     /// backend is still unknown.
     adoption_deadline: Option<Tick>,
-    /// The underlay addresses that an earlier version may have used for egress SNAT in the
-    /// pipeline, bypassing the kernel.
-    old_snat_ips: Vec<IpAddr>,
     /// The revision of the service tables ([`Tables::served`]) against which connections were last
     /// checked.
     checked_revision: u64,
@@ -97,30 +92,15 @@ struct ExpiryScan {
 
 impl Connections {
     pub(super) fn new(tables: ConntrackTables) -> Self {
-        let (adoption_deadline, old_snat_ips, checked_revision, expiry, tc_tracking) =
-            Default::default();
+        let (adoption_deadline, checked_revision, expiry, tc_tracking) = Default::default();
         Self {
             tables,
             snat_clients: SnatClients::default(),
             adoption_deadline,
-            old_snat_ips,
             checked_revision,
             expiry,
             tc_tracking,
             tracking_error: None,
-        }
-    }
-
-    /// Records the IDs of new networks and endpoints in the conntrack tables. Also notes the
-    /// underlay's addresses if an earlier version may have masqueraded to them.
-    pub(crate) fn record_owners(&mut self, changes: &[Change]) {
-        self.tables.record_owners(changes);
-        for change in changes {
-            if let Change::UnderlayAdded(underlay) = change
-                && underlay.spec.masquerade
-            {
-                self.old_snat_ips = underlay.addresses().collect();
-            }
         }
     }
 
@@ -221,12 +201,6 @@ impl Connections {
         }
     }
 
-    /// Moves connections that an earlier version masqueraded in its own pipeline to the kernel's
-    /// conntrack.
-    pub(super) fn move_direct_egress(&self, tables: &Tables, now: Tick) {
-        direct_egress::move_to_kernel(&self.old_snat_ips, tables, self.tables.nat(), now);
-    }
-
     /// Pins the tables and checks the inherited connections, after the old process has exited.
     pub(super) fn finish_takeover(&mut self, datapath: &Datapath<'_>) {
         self.tables.pin();
@@ -236,8 +210,7 @@ impl Connections {
     /// Moves the conntrack tables that `next` needs to pinned memory, with any inherited entries.
     fn prepare_tables(&mut self, datapath: &Datapath<'_>, next: &Tables) -> Result<(), PlaneError> {
         let now = datapath.now();
-        let is_pinned = self.tables.has_pinned_source();
-        if is_pinned {
+        if self.tables.has_pinned_source() {
             // Retire the previous process's service flows first, or its tc programs would keep
             // writing to the table while it is copied.
             datapath.programs.inspect(|programs| programs.table().retire_service_flows());
@@ -252,15 +225,10 @@ impl Connections {
         if !self.tables.has_unused_table() {
             return Ok(());
         }
-        let [nat, acl] = next.uses_conntrack();
-        // A table from a hot restart is copied only if it is needed.
-        let needs_nat = nat || datapath.is_taking_over && !self.old_snat_ips.is_empty();
         let previous = self.tables.current();
-        if !self.tables.move_to_files([needs_nat, acl], now) {
+        // A table from a hot restart is copied only if it is needed.
+        if !self.tables.move_to_files(next.uses_conntrack(), now) {
             return Ok(());
-        }
-        if is_pinned {
-            self.move_direct_egress(next, datapath.now());
         }
         self.switch_tables(datapath, &previous)
     }

@@ -23,7 +23,7 @@ use dataplane::shm::{Layout, SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::objects::Change;
 use netdev::xdp::{BPFFS_TABLES_DIR, Pins, TABLES};
-use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_V2};
+use pipelines::tables::conntrack::{self, LAYOUT};
 
 use super::handoff::MISSING_FD_ERROR;
 use super::pinned_memory::admit_array;
@@ -103,8 +103,6 @@ enum Source {
     /// The memfd of the old process in a hot restart. That process keeps writing to it until this
     /// one takes over forwarding.
     Inherited(conntrack::Table),
-    /// The old process's memfd, in the table layout of releases 147231e and 713f164.
-    Layout2(SharedLines),
 }
 
 /// Allocates the NAT and ACL conntrack tables, sized for a memory budget.
@@ -246,7 +244,7 @@ impl ConntrackTables {
 
     /// Records the IDs and name hashes of new networks and endpoints, before any conntrack entry
     /// can refer to them.
-    pub(super) fn record_owners(&mut self, changes: &[Change]) {
+    pub(crate) fn record_owners(&mut self, changes: &[Change]) {
         let [nat, acl] = &mut self.tables;
         for change in changes {
             match change {
@@ -273,12 +271,6 @@ impl ConntrackTables {
             Some(Source::Pinned(source)) => Some(source),
             _ => None,
         })
-    }
-
-    /// Whether the old process of a hot restart has tables of layout 2, and so lacks the
-    /// connections that it has offloaded.
-    pub(super) fn has_layout_2_source(&self) -> bool {
-        matches!(self.tables[0].old_table, Some(Source::Layout2(_)))
     }
 
     /// Whether either table is still the initial memfd, because no published forwarding tables have
@@ -434,19 +426,15 @@ impl Table {
 
     /// Maps the table of a hot restart's old process.
     fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
-        let file = file.ok_or(MISSING_FD_ERROR)?;
-        match SharedLines::map(file.try_clone()?, LAYOUT) {
-            Ok(lines) if lines.is_persistent() => {
-                self.current = Arc::new(conntrack::Table::adopt(lines));
-                self.current.rebuild_abort_filter();
-                self.stage = Stage::Final;
-                self.is_inherited = true;
-            }
-            Ok(lines) => self.old_table = Some(Source::Inherited(conntrack::Table::adopt(lines))),
-            Err(SharedError::Layout { found: LAYOUT_V2, .. }) => {
-                self.old_table = Some(Source::Layout2(SharedLines::map(file, LAYOUT_V2)?));
-            }
-            Err(error) => return Err(error.into()),
+        let table =
+            conntrack::Table::adopt(SharedLines::map(file.ok_or(MISSING_FD_ERROR)?, LAYOUT)?);
+        if table.memory().is_persistent() {
+            self.current = Arc::new(table);
+            self.current.rebuild_abort_filter();
+            self.stage = Stage::Final;
+            self.is_inherited = true;
+        } else {
+            self.old_table = Some(Source::Inherited(table));
         }
         Ok(())
     }
@@ -490,7 +478,6 @@ impl Table {
     fn prefault_source(&self, now: Tick) {
         let source = match &self.old_table {
             Some(Source::Inherited(table)) if table.iter(now).count() > 0 => table.memory(),
-            Some(Source::Layout2(lines)) => lines,
             _ => return,
         };
         let mappings = [source, self.current.memory()];
@@ -509,7 +496,6 @@ impl Table {
                 self.current.import(source, &renumber, now)
             }
             Some(Source::Inherited(source)) => self.current.import(source, &Some, now),
-            Some(Source::Layout2(lines)) => self.current.import_layout_2(lines, now),
         };
         if lost > 0 {
             tracing::warn!(

@@ -233,7 +233,7 @@ pub(super) fn configure_link(
 /// The `present` addresses that heddle has added, and that are no longer `configured`. Those of
 /// other programs, such as keepalived, stay.
 ///
-/// Before version 0.5 and Linux 5.18, addresses got no mark. If none of an IP version has one, those
+/// Before Linux 5.18, addresses get no mark. If none of an IP version has one, those
 /// with the prefix length of a subnet count as heddle's.
 fn stale_addresses(present: &[(Prefix, bool)], configured: &[IpNet]) -> Vec<Prefix> {
     let is_ours = |&((address, prefix_len), is_marked): &(Prefix, bool)| {

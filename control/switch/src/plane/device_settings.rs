@@ -9,13 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use base::files::write_private;
+use base::state_files::{DEVICE_SETTINGS, Unreadable};
 use netdev::ethtool;
 use netdev::netlink::{self, Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
-const FILE_NAME: &str = "device-settings.json";
 const FORMAT: u32 = 1;
 
 /// The ethtool feature of large receive offload.
@@ -82,32 +81,32 @@ impl<'a> Located<'a> {
 
 impl DeviceSettings {
     /// Reads what earlier processes of this boot have changed.
-    pub(crate) fn open(directory: &Path) -> Self {
+    pub(crate) fn open(directory: &Path) -> Result<Self, Unreadable> {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let boot_id = boot_id.trim().to_owned();
-        let stored = read_record(directory).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read {FILE_NAME}; devices may keep changed settings");
-            None
-        });
+        let stored: Option<Record> = DEVICE_SETTINGS.load(directory)?;
+        if let Some(format) = stored.as_ref().map(|record| record.format).filter(|n| *n != FORMAT) {
+            let cause = io::Error::other(format!("it has format {format}, not {FORMAT}"));
+            return Err(DEVICE_SETTINGS.unreadable(directory, cause));
+        }
         let stored = stored.filter(|record| record.boot_id == boot_id);
         let devices = stored.map(|record| record.devices).unwrap_or_default();
         let record = Mutex::new(Record { format: FORMAT, boot_id, devices });
-        Self { directory: Some(directory.to_owned()), record }
+        Ok(Self { directory: Some(directory.to_owned()), record })
     }
 
     /// Records the state of the features `names`, which heddle or the kernel is about to turn off.
-    /// An earlier record is kept. `assumes_on` records them as on, whatever their state is.
+    /// An earlier record is kept.
     pub(super) fn remember_features(
         &self,
         device: Located<'_>,
         names: &[&str],
-        assumes_on: bool,
     ) -> Result<(), ethtool::Error> {
         let mut features = ethtool::features(&device.link.name)?;
         features.retain(|feature| feature.changeable && names.contains(&&*feature.name));
         self.update(device, |original| {
             for feature in features {
-                original.features.entry(feature.name).or_insert(feature.active || assumes_on);
+                original.features.entry(feature.name).or_insert(feature.active);
             }
         });
         Ok(())
@@ -162,13 +161,12 @@ impl DeviceSettings {
     fn save(&self, record: &Record) {
         let Some(directory) = &self.directory else { return };
         let result = if record.devices.is_empty() {
-            fs::remove_file(directory.join(FILE_NAME))
+            DEVICE_SETTINGS.remove(directory)
         } else {
-            let json = serde_json::to_string_pretty(record).map_err(io::Error::from);
-            json.and_then(|json| write_private(directory, FILE_NAME, &json))
+            DEVICE_SETTINGS.store(directory, record)
         };
         if let Err(error) = result {
-            tracing::warn!(%error, "cannot update {FILE_NAME}");
+            tracing::warn!(%error, "cannot update {}", DEVICE_SETTINGS.name);
         }
     }
 
@@ -186,18 +184,6 @@ pub(super) fn turn_off(link: &Link, names: &[&str]) -> Result<bool, ethtool::Err
         tracing::info!(device = link.name, off = active.join(", "), "offloads turned off");
     }
     Ok(!active.is_empty())
-}
-
-fn read_record(directory: &Path) -> Result<Option<Record>, Box<dyn Error>> {
-    let json = match fs::read(directory.join(FILE_NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        json => json?,
-    };
-    let record: Record = serde_json::from_slice(&json)?;
-    if record.format != FORMAT {
-        return Err(format!("it has format {}, not {FORMAT}", record.format).into());
-    }
-    Ok(Some(record))
 }
 
 impl Original {

@@ -5,11 +5,11 @@
 //! connections, and could answer them with the old one's permissions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::state_files::{FENCES, Unreadable};
 use dataplane::ids::PortId;
 use model::Avoidance;
 use model::objects::{Change, Model};
@@ -20,8 +20,6 @@ use pipelines::tables::{Role, Tables};
 /// How long a peer may have been silent when it is declared dead.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 const MAX_RELEASED_ADDRESSES: usize = 16_384;
-/// The file in the state directory that holds [`Fences::unknown_by_peer`].
-const FILE_NAME: &str = "fences.json";
 
 /// A network's name, and an address that a local endpoint has given up there.
 type Released = (String, IpAddr);
@@ -45,15 +43,11 @@ pub(crate) struct Fences {
 
 impl Fences {
     /// Takes over the fences of the previous process, at least until [`Fences::end_recovery`].
-    pub(crate) fn restore(&mut self, state_dir: &Path) {
-        if let Ok(bytes) = fs::read(state_dir.join(FILE_NAME)) {
-            match serde_json::from_slice(&bytes) {
-                Ok(stored) => self.unknown_by_peer = stored,
-                Err(error) => tracing::warn!(%error, "cannot read {FILE_NAME}"),
-            }
-        }
+    pub(crate) fn restore(&mut self, state_dir: &Path) -> Result<(), Unreadable> {
+        self.unknown_by_peer = FENCES.load(state_dir)?.unwrap_or_default();
         self.is_recovering = true;
         self.state_dir = Some(state_dir.to_owned());
+        Ok(())
     }
 
     /// Call it when every peer has answered or is dead. The result is that of [`Fences::follow`].
@@ -121,7 +115,7 @@ impl Fences {
 
     fn store(&self) {
         let Some(directory) = self.state_dir.as_deref() else { return };
-        base::files::store_json(directory, FILE_NAME, &self.unknown_by_peer);
+        FENCES.store_or_log(directory, &self.unknown_by_peer);
     }
 }
 

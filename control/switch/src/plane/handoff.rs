@@ -43,8 +43,7 @@ pub struct PlaneHandoff {
     /// Sockets at published ports of this host.
     #[serde(rename = "doors")]
     reserved_sockets: Vec<(Reservation, FdIndex)>,
-    /// The contents of the descriptor store, which has the DNS sockets. First in version 0.4.0.
-    #[serde(default)]
+    /// The contents of the descriptor store, which has the DNS sockets.
     pub(super) store: StoreHandoff,
     /// One warning for each piece of state that cannot be taken over.
     #[serde(skip)]
@@ -73,15 +72,12 @@ pub(super) struct PortHandoff {
     /// The queue of each worker that receives from the device; empty if the queues cannot be handed
     /// over.
     pub(super) queues: Vec<Queue<FdIndex>>,
-    /// The queues of an AF_XDP port, where a worker may have several sockets. Commit 147231e reads
-    /// one socket per worker from `queues`; it ignores this field and reopens the port.
-    #[serde(default)]
+    /// The queues of an AF_XDP port, where a worker may have several sockets.
     pub(super) xdp_queues: Vec<Queue<FdIndex>>,
     /// For each device, why it does not use a faster XDP mode.
-    #[serde(default)]
     pub(super) refusals: Vec<Option<String>>,
-    /// The port's session, instead of `queues`. First in version 0.5.0.
-    #[serde(default, rename = "vhost_user")]
+    /// The port's session, instead of `queues`.
+    #[serde(rename = "vhost_user")]
     pub(super) session: Option<session::Handoff<FdIndex>>,
 }
 

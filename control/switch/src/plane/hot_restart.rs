@@ -7,8 +7,8 @@ use dataplane::cpu::Scheduling;
 use dataplane::memory::Reclaim;
 use dataplane::worker::WorkerError;
 
+use super::Plane;
 use super::takeover::InheritedState;
-use super::{Plane, Ports};
 
 impl Plane {
     /// Whether this is the new process of a hot restart, and the old one is still running.
@@ -64,21 +64,9 @@ impl Plane {
     /// Resumes forwarding: in the new process once the old one has paused, or in the old process
     /// after a failed upgrade.
     pub fn resume(&self) -> Result<(), WorkerError> {
-        self.resume_with_ports(&Ports::default())
-    }
-
-    /// Like [`Plane::resume`]. A new process also tracks the connections that the old one has
-    /// offloaded on `ports`.
-    pub fn resume_with_ports(&self, ports: &Ports) -> Result<(), WorkerError> {
         let reclaim = if self.is_taking_over() { Reclaim::Free } else { Reclaim::All };
         let flows = self.resources.offload().loaded().map(|programs| &**programs.table());
         self.conntrack.tables.import_inherited(flows, self.now().tick());
-        if self.is_taking_over() {
-            self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
-        }
-        if self.is_taking_over() && self.conntrack.tables.has_layout_2_source() {
-            self.track_inherited_flows(ports);
-        }
         let ledger = &self.resources.ledger;
         let kernel_frames = Arc::new(ledger.lent_by_all());
         self.workers()

@@ -91,7 +91,7 @@ fn turn_off_lro(
     // All are recorded first, because a change of a bond also changes its members.
     for link in stack {
         let device = Located::new(netns, link)?;
-        settings.remember_features(device, &[LRO], false)?;
+        settings.remember_features(device, &[LRO])?;
         devices.push(device.id);
     }
     for link in stack {

@@ -34,7 +34,6 @@ mod conntrack_tables;
 mod derive_spec;
 mod device;
 mod device_settings;
-mod direct_egress;
 mod engine_device;
 mod error;
 mod fences;
@@ -62,7 +61,6 @@ mod ports;
 mod predict;
 mod private_netns;
 mod proxy;
-mod released;
 pub(crate) mod reply_routes;
 mod reserved;
 mod saturation;
@@ -96,10 +94,7 @@ use protocols::dns::DnsServer;
 use protocols::host_stack::Host;
 use tokio::sync::Notify;
 
-#[expect(deprecated, reason = "these paths are released")]
-pub use crate::released::objects::{Owner, device_location, site};
 pub use conntrack_tables::conntrack_tables;
-pub(crate) use derive_spec::container_device;
 pub use derive_spec::locate_device;
 pub(crate) use derive_spec::{can_offload, netns_path};
 pub use device::DeviceError;

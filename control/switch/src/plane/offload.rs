@@ -143,7 +143,7 @@ impl FlowOffload {
         let scope = Scope::between_devices(sweeper.devices(), &devices);
         sweeper.set_devices(Arc::clone(&devices));
         if is_first {
-            sweeper.restore_connections(tables, workers.now());
+            sweeper.retire_templates();
         }
         for worker in &workers.handles {
             let devices = Arc::clone(&devices);
@@ -182,17 +182,6 @@ impl FlowOffload {
 }
 
 impl Plane {
-    /// Tracks the connections that the kernel has opened for a process of release 713f164, which
-    /// forwards no more. Replies that wait in the queues would otherwise leave untranslated.
-    pub(super) fn track_inherited_flows(&self, ports: &Ports) {
-        let Some(programs) = self.resources.offload().loaded() else { return };
-        let tables = self.tables();
-        let veths = ports.iter().filter_map(|(_, port)| port::inherited_veth(&tables, port));
-        let devices = Devices::new(veths.collect());
-        let now = self.now().tick();
-        offload::rebuild_connections(programs.table(), self.connections(), &tables, &devices, now);
-    }
-
     /// The index of the transit veth's end in the host's namespace, if it is in use.
     pub(crate) fn transit_index(&self) -> Option<u32> {
         let TransitVeth::Ready(index) = self.offload.as_ref()?.transit else { return None };

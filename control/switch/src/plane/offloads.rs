@@ -21,18 +21,15 @@ pub(super) fn find_fixed_on(link: &Link, names: &[&str]) -> Result<Option<String
 }
 
 impl DisabledOffloads {
-    /// Disables VLAN stripping, and fails if it stays on. `is_adopted` says that the device has a
-    /// previous process's program. Versions before 0.5.0 disabled stripping without a record, so it
-    /// is then assumed to have been on.
+    /// Disables VLAN stripping, and fails if it stays on.
     pub(super) fn disable_vlan_stripping(
         settings: &DeviceSettings,
         device: Located<'_>,
-        is_adopted: bool,
     ) -> Result<Self, IoBackendError> {
         let link = device.link;
-        settings.remember_features(device, &TAG_STRIPPING, is_adopted)?;
+        settings.remember_features(device, &TAG_STRIPPING)?;
         // The kernel and some drivers turn these off when a program is attached, and leave them so.
-        settings.remember_features(device, &MERGING, false)?;
+        settings.remember_features(device, &MERGING)?;
         turn_off(link, &TAG_STRIPPING)?;
         if !ethtool::active(&link.name, &TAG_STRIPPING)?.is_empty() {
             return Err(IoBackendError::Tags(link.name.clone()));

@@ -1,5 +1,5 @@
 //! Recovers open TCP connections from the endpoints' own sockets, if a start finds no conntrack
-//! table. Versions before 0.3.0 leave none.
+//! table.
 //!
 //! Without an entry, an ACL would take the next segment's sender for the initiator, and a
 //! backend's segment would reach its client untranslated, which resets the connection.
@@ -12,13 +12,11 @@ use pipelines::{acl, nat};
 use super::{Plane, Port, Ports};
 
 impl Plane {
-    /// Tracks the connections that still have offloaded flows, unless their table was inherited.
-    /// Those flows name their backends.
-    pub(crate) fn recover_offloaded_connections(&self, ports: &Ports) {
+    /// Revokes the service flows that would add connections to a table which was not inherited.
+    pub(crate) fn retire_orphaned_service_flows(&self) {
         let [is_lost, _] = self.conntrack.tables.are_lost;
-        let [is_needed, _] = self.tables().uses_conntrack();
-        if is_lost && is_needed {
-            self.track_inherited_flows(ports);
+        if let Some(programs) = self.resources.offload().loaded().filter(|_| is_lost) {
+            programs.table().retire_service_flows();
         }
     }
 

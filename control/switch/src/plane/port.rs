@@ -46,11 +46,7 @@ pub(super) use underlay::{EspSockets, UnderlayPort, XdpUnavailable};
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A port with a device: an endpoint, an uplink or the underlay.
-#[expect(deprecated, reason = "`owner` is released")]
 pub struct Port {
-    #[doc(hidden)]
-    #[deprecated = "use `owner()`"]
-    pub owner: super::Owner,
     /// The port's counters, by worker.
     pub counters: CountersByWorker,
     /// The state of the port's device.
@@ -58,7 +54,7 @@ pub struct Port {
     /// Set if the device's MTU is too small for its networks.
     #[doc(alias = "mtu_problem")]
     pub narrow: Option<MtuMismatch>,
-    object: PortOwner,
+    owner: PortOwner,
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
     pub(super) offload: PortOffload,
@@ -84,7 +80,6 @@ pub struct Port {
 
 /// The model object that a port belongs to.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub enum PortOwner {
     /// A local endpoint.
     Endpoint(Arc<Endpoint>),
@@ -172,9 +167,7 @@ impl Port {
             limits,
             readers: Readers::new(plane),
             mirror: None,
-            #[expect(deprecated, reason = "the field is released")]
-            owner: (&owner).into(),
-            object: owner,
+            owner,
             counters: plane.workers.new_counters(),
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
@@ -194,23 +187,17 @@ impl Port {
 
     /// The model object that the port belongs to.
     pub fn owner(&self) -> &PortOwner {
-        &self.object
-    }
-
-    #[expect(deprecated, reason = "the field `owner` is released")]
-    fn set_owner(&mut self, owner: PortOwner) {
-        self.owner = (&owner).into();
-        self.object = owner;
+        &self.owner
     }
 
     /// The port's name.
     pub fn name(&self) -> &str {
-        self.object.name()
+        self.owner.name()
     }
 
     /// The port's name in reports.
     pub fn label(&self, model: &model::objects::Model) -> String {
-        match &self.object {
+        match &self.owner {
             PortOwner::Endpoint(endpoint) => model.port_name(endpoint).to_owned(),
             owner => owner.name().to_owned(),
         }
@@ -242,7 +229,7 @@ impl Port {
     /// The current name of the device, which a container engine may have changed. `None` if the
     /// port has no device, or if an engine has moved the container's end of its veth.
     pub fn device_name(&self) -> Option<String> {
-        let name = || match &self.object {
+        let name = || match &self.owner {
             PortOwner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
             PortOwner::Uplink(_) | PortOwner::Underlay(_) => {
                 Some(self.spec.host_device()?.name().to_owned())
@@ -348,7 +335,7 @@ impl Port {
     }
 
     pub(super) fn id(&self) -> PortId {
-        self.object.id()
+        self.owner.id()
     }
 
     pub(super) fn backend(&self) -> Option<&IoBackend> {

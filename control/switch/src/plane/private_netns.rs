@@ -107,8 +107,9 @@ impl PortResources {
 
     /// Keeps the original settings of the host's devices in a state directory. Call it before any
     /// port is opened.
-    pub(crate) fn keep_settings_in(&mut self, directory: &Path) {
-        self.device_settings = DeviceSettings::open(directory);
+    pub(crate) fn keep_settings_in(&mut self, directory: &Path) -> Result<(), crate::SwitchError> {
+        self.device_settings = DeviceSettings::open(directory)?;
+        Ok(())
     }
 
     /// The programs of flow offload.

@@ -64,7 +64,7 @@ pub(super) struct Reservation {
     protocol: u8,
     #[serde(rename = "at")]
     address: SocketAddr,
-    /// Whether the proxy serves the socket. Only the first release has sockets without a proxy.
+    /// Always true. The handoff of version 0.6.0 has this field.
     is_served: bool,
     /// Whether a socket bound to `::` accepts IPv4 as well.
     #[serde(default)]

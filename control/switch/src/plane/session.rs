@@ -42,7 +42,6 @@ pub(super) struct Handoff<F> {
 
 /// The state of a vhost-user port, for reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VhostUserStatus {
     /// The number of queue pairs that the guest has started.
     pub queues: usize,

@@ -10,7 +10,7 @@ use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::objects::Network;
-use protocols::host_stack::{Counters, GatewayConfig, HealthWatch, MembershipEvent, ProbeEvent};
+use protocols::host_stack::{Counters, GatewayConfig, MembershipEvent, ProbeEvent};
 use protocols::snooping::Outgoing;
 use tokio::sync::Notify;
 
@@ -91,11 +91,6 @@ impl Plane {
     /// Sends frames from the host stack's ports.
     pub fn send_from_host_stack(&self, frames: Vec<Outgoing>) {
         self.host_stack.send(frames);
-    }
-
-    /// Sets a service's health checks in the network whose host stack port is `host`.
-    pub fn set_health_checks(&self, host: PortId, watch: HealthWatch) {
-        self.host_stack.watch(host, watch);
     }
 
     /// Like [`Self::set_health_checks`], with all kinds of checks.

@@ -97,13 +97,13 @@ impl BackendHealth {
         let network = service.spec.network_of_backends();
         // A state that `rise` or `fall` has yet to correct is no result.
         let is_settled = |it: &CheckReport| it.result.is_up == it.result.ailment.is_none();
-        match model.external_path(service, &backend.place) {
+        match model.external_path(service, &backend.target) {
             _ if backend.state == State::Down => true,
             Some(Err(cause)) => !model.awaits_own_address(service, &cause),
             Some(Ok(path)) if path.resolved.is_none() => {
                 self.silent_hops.contains(&(network.to_owned(), path.next_hop))
             }
-            _ => (self.checks(&service.spec.name, &backend.place).iter())
+            _ => (self.checks(&service.spec.name, &backend.target).iter())
                 .all(|check| check.latest.as_ref().is_some_and(is_settled)),
         }
     }
@@ -153,13 +153,12 @@ impl BackendHealth {
     ) -> Option<(bool, Vec<u16>)> {
         let name = &service.spec.name;
         let checks = self.checks(name, backend);
-        let is_backup = |target: &BackendTarget| service.spec.backups.contains(target);
         let awaits_result =
-            |other: &Backend| !is_backup(&other.place) && !self.has_result(model, service, other);
+            |other: &Backend| !other.is_backup && !self.has_result(model, service, other);
         if self.closed.contains(name) {
             return None;
         } else if status.is_failing
-            && is_backup(backend)
+            && service.spec.backend(backend).is_some_and(|backend| backend.is_backup)
             && service.spec.backends.iter().any(awaits_result)
         {
             // A backend that has not been checked yet has not failed.
@@ -185,7 +184,8 @@ impl BackendHealth {
         backend: &BackendTarget,
     ) -> Option<bool> {
         let spec = &service.spec;
-        if spec.health.is_none() || spec.unchecked.contains(backend) {
+        if spec.health.is_none() || spec.backend(backend).is_some_and(|backend| !backend.is_checked)
+        {
             return Some(false);
         } else if let Some(host) = model.host(service.segment, backend) {
             let failing = self.remote_failures.get(host);
@@ -198,8 +198,7 @@ impl BackendHealth {
             return Some(false);
         }
         // The checks of any other backend begin once heddle has its own address and the backend's.
-        let is_down =
-            spec.backends.iter().any(|it| it.place == *backend && it.state == State::Down);
+        let is_down = spec.backend(backend).is_some_and(|backend| backend.state == State::Down);
         let is_missing = model.external_path(service, backend).is_none()
             && model.address_owner(service.segment, backend).is_none();
         (is_down || is_missing).then_some(true)
@@ -216,7 +215,7 @@ fn plan_checks(
     let mut backends = BTreeMap::<_, Vec<_>>::new();
     let mut checks = Vec::new();
     for (backend, status) in service.spec.backends.iter().zip(&service.standings) {
-        let target = &backend.place;
+        let target = &backend.target;
         for spec in checks_of(model, service, backend) {
             let listener = spec.listener;
             let old_checks = old.and_then(|old| old.backends.get(target));

@@ -9,8 +9,7 @@ use protocols::health::{CheckSpec, Target};
 /// The checks of a backend. It has none if it is remote, unresolved, down or exempt, or if its
 /// subnet has no gateway to check it from.
 pub(super) fn checks_of(model: &Model, service: &Service, backend: &Backend) -> Vec<CheckSpec> {
-    let is_checked =
-        backend.state != State::Down && !service.spec.unchecked.contains(&backend.place);
+    let is_checked = backend.state != State::Down && backend.is_checked;
     let Some(rule) = service.spec.health.as_ref().filter(|_| is_checked) else {
         return Vec::new();
     };
@@ -18,7 +17,7 @@ pub(super) fn checks_of(model: &Model, service: &Service, backend: &Backend) -> 
     let listeners = &service.spec.ports;
     let ports = listeners.iter().filter(|it| it.protocol == protocol).map(|listener| listener.port);
     let mut ports = Vec::from_iter(ports);
-    if service.spec.health_options.each_port && !ports.is_empty() {
+    if rule.each_port && !ports.is_empty() {
         ports.sort_unstable();
         ports.dedup();
         let check_at = |port| {
@@ -32,7 +31,7 @@ pub(super) fn checks_of(model: &Model, service: &Service, backend: &Backend) -> 
 
 fn check(model: &Model, service: &Service, backend: &Backend, port: u16) -> Option<CheckSpec> {
     let rule = service.spec.health.clone()?;
-    let backend = backend.place.clone();
+    let backend = backend.target.clone();
     let network = model.networks.get(&service.spec.network)?;
     let path = model.external_path(service, &backend).transpose().ok()?;
     let locate = |is_v4| {
@@ -45,7 +44,6 @@ fn check(model: &Model, service: &Service, backend: &Backend, port: u16) -> Opti
     };
     let (mut at, mac) = [true, false].into_iter().find_map(locate)?;
     rule.port.inspect(|port| at.set_port(*port));
-    let options = service.spec.health_options.clone();
     let target = Target { backend, at, mac, rule };
-    Some(CheckSpec { target, options, listener: None, path: path.map(Into::into) })
+    Some(CheckSpec { target, listener: None, path: path.map(Into::into) })
 }

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Instant;
 
-use config::Balance;
+use config::service::Algorithm;
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
 use model::objects::{Model, Service};
@@ -87,7 +87,7 @@ impl ConntrackUsage {
     pub(crate) fn prolong_affinities(&mut self, plane: &Plane, model: &Model) {
         let networks = model.networks.values().filter(|network| model.can_have_lan(network));
         let services = networks.flat_map(|network| model.services_of(network.id));
-        let durations = services.filter_map(|service| service.spec.sharing.affinity.0);
+        let durations = services.filter_map(|service| service.spec.balancing.affinity.0);
         let Some(shortest) = durations.map(|time| time.duration()).min() else { return };
         if self.affinities_prolonged_at.is_none_or(|last| last.elapsed() >= shortest / 4) {
             self.affinities_prolonged_at = Some(Instant::now());
@@ -146,7 +146,7 @@ pub fn recount_backends(
     now: Tick,
 ) -> Option<bool> {
     let counts_connections =
-        |service: &&Arc<Service>| service.spec.sharing.balance == Balance::LeastConnections;
+        |service: &&Arc<Service>| service.spec.balancing.algorithm == Algorithm::LeastConnections;
     let segments =
         model.services.values().filter(counts_connections).map(|service| service.segment);
     let service_tables =

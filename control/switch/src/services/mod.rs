@@ -112,7 +112,7 @@ impl Switch {
         }
         self.services.health.silent_hops = hops;
         let services = self.inventory.objects().services.values().map(|service| &service.spec);
-        let names = services.filter(|it| !it.backups.is_empty()).map(|it| it.name.clone());
+        let names = services.filter(|spec| spec.has_backups()).map(|spec| spec.name.clone());
         let plan = self.services.health.plan_statuses(&names.collect(), &self.inventory);
         self.apply_plan_if_any(plan)
     }
@@ -123,7 +123,7 @@ impl Switch {
         let failures = services.flat_map(|service| {
             let backends = service.spec.backends.iter().zip(&service.standings);
             let failures = backends.filter(|(_, status)| status.is_failing);
-            failures.map(|(backend, _)| (service.spec.name.clone(), backend.place.to_string()))
+            failures.map(|(backend, _)| (service.spec.name.clone(), backend.target.to_string()))
         });
         failures.collect()
     }

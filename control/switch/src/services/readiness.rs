@@ -29,7 +29,7 @@ impl Switch {
         let mut serving = 0;
         let mut parts = Vec::new();
         for (backend, eligibility, weight) in model.weighted_backends(service) {
-            let target = &backend.place;
+            let target = &backend.target;
             if eligibility == BackendEligibility::All
                 && weight > 0
                 && model.backend_exists(service, target, None)

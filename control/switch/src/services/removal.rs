@@ -23,7 +23,7 @@ impl AbortedConnections {
 impl Switch {
     /// Whether replacing the current service of the same name by `next` would remove one of its
     /// ports or addresses.
-    pub fn loses_ports(&self, next: &config::Service) -> bool {
+    pub fn loses_ports(&self, next: &config::ServiceConfig) -> bool {
         let service = self.inventory.objects().services.get(&next.name);
         service.is_some_and(|service| compile::loses_ports(service, next))
     }

@@ -4,12 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base::files::{load_json, store_json};
+use base::state_files::HEALTH;
 use model::InheritedHealth;
 use model::objects::Model;
-
-/// The pairs of service and backend that pass all of their checks, as JSON, in format 1.
-const FILE_NAME: &str = "health-1.json";
 
 #[derive(Debug, Default)]
 pub(super) struct StoredHealth {
@@ -22,7 +19,7 @@ pub(super) struct StoredHealth {
 impl StoredHealth {
     /// `failing` is from the old process of a hot restart.
     pub(super) fn load(state_dir: &Path, failing: Option<BTreeSet<(String, String)>>) -> Self {
-        let passing: BTreeSet<_> = load_json(state_dir, FILE_NAME).unwrap_or_default();
+        let passing: BTreeSet<_> = HEALTH.load(state_dir).unwrap_or_default();
         let inherited = failing
             .map_or_else(|| InheritedHealth::Passing(passing.clone()), InheritedHealth::Failing);
         Self {
@@ -39,13 +36,13 @@ impl StoredHealth {
             let with_failing_port =
                 BTreeSet::from_iter(service.failing_ports.iter().map(|(it, _)| it));
             for (backend, status) in service.spec.backends.iter().zip(&service.standings) {
-                if !status.is_failing && !with_failing_port.contains(&backend.place) {
-                    passing.insert((service.spec.name.clone(), backend.place.to_string()));
+                if !status.is_failing && !with_failing_port.contains(&backend.target) {
+                    passing.insert((service.spec.name.clone(), backend.target.to_string()));
                 }
             }
         }
         if let Some(directory) = self.state_dir.as_deref().filter(|_| passing != self.passing) {
-            store_json(directory, FILE_NAME, &passing);
+            HEALTH.store_or_log(directory, &passing);
             self.passing = passing;
         }
     }

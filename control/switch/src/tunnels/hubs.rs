@@ -2,7 +2,7 @@
 //!
 //! A hub tells each peer its role, and relays for that peer only once the answer says that it is no
 //! hub. So of the hubs in a cycle, the one that has started last relays for no other. A peer that
-//! sends traffic and no answer is an earlier version or no heddle, and so no hub either.
+//! sends traffic and no answer is no heddle, and so no hub either.
 
 use std::collections::{BTreeMap, BTreeSet};
 

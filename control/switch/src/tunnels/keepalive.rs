@@ -23,8 +23,7 @@ use crate::SwitchError;
 use crate::part::Context;
 use crate::sa::negotiated::NegotiatedSas;
 
-/// The fewest rounds between keepalives on a working path with NAT, and those for a peer of version
-/// 0.5.1, which repeats each keepalive that it gets.
+/// The fewest rounds between keepalives on a working path with NAT.
 const NAT_INTERVAL: u32 = 2;
 /// With a longer interval, a host that gets the peer's keepalives waits this much longer with its
 /// own.
@@ -43,7 +42,6 @@ const SLOW_INTERVAL: u32 = 5;
 
 /// How a tunnel fails to carry packets both ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-#[non_exhaustive]
 pub enum Fault {
     /// The peer's keepalives arrive, and this host's get no reply.
     #[display(
@@ -96,8 +94,7 @@ impl Tunnels {
             };
             let has_nat = path.path().has_nat();
             let rounds = u32::try_from(self.keepalive_interval.as_secs()).unwrap_or(u32::MAX);
-            let interval =
-                if path.path().answers_probes { rounds.max(NAT_INTERVAL) } else { NAT_INTERVAL };
+            let interval = rounds.max(NAT_INTERVAL);
             let schedule = self.keepalives.entry(port).or_default();
             let old_fault = schedule.fault();
             let is_due = schedule.tick(sas.packet_counts(), has_nat, interval);

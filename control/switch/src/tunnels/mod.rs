@@ -200,20 +200,20 @@ impl Part for Tunnels {
 }
 
 impl Tunnels {
-    pub(crate) fn new(instance: &str, config: &Configuration) -> Self {
-        Self {
+    pub(crate) fn new(instance: &str, config: &Configuration) -> Result<Self, SwitchError> {
+        Ok(Self {
             next_hops: NextHopTracker::default(),
             pmtu: PmtuTracker::default(),
             keepalives: Keepalives::default(),
             stale_keys: stale_keys::StaleKeys::default(),
-            static_sas: StaticSaStore::new(&config.host.state),
+            static_sas: StaticSaStore::open(&config.host.state)?,
             keepalive_interval: Duration::ZERO,
             hubs: hubs::Hubs::default(),
             routed_links: Vec::new(),
             sites: sites::Sites::new(instance, config),
             path_watcher: underlay_choice::Watcher::default(),
             was_underlay_open: false,
-        }
+        })
     }
 
     /// Call it about once a second.

@@ -56,7 +56,7 @@ impl PmtuTracker {
     /// Probes the path to a peer's current address.
     pub(crate) fn update_peer(&self, peer: &Peer, paths: &PeerPaths) {
         match (self.prober(), paths.address(peer)) {
-            (Some(prober), Some(address)) if paths.answers_probes(peer.id) => {
+            (Some(prober), Some(address)) if paths.negotiated_path(peer.id).is_some() => {
                 prober.insert_tunnel(peer.id, address);
             }
             (Some(prober), Some(address)) => prober.insert(peer.id, address),

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
-use base::files::{load_json, write_private};
+use base::state_files::{STATIC_SAS, Unreadable};
 use config::Direction;
 use model::check::Warning;
 use pipelines::tables::sa::{IvCounter, SequenceMirror};
@@ -27,7 +27,6 @@ use crate::plane::Plane;
 use crate::sa::end::SaEnd;
 use crate::sa::installed::vector_at;
 
-const FILE_NAME: &str = "static-sas-1.json";
 /// How far the file is ahead of an outbound SA. Half of it lasts a worker for seconds.
 const SEQUENCE_MARGIN: u64 = 1 << 26;
 /// How often the file is written while packets arrive.
@@ -43,8 +42,8 @@ pub(crate) struct StaticSaStore {
     directory: PathBuf,
     /// The SAs that this process has had, by [ID](crate::sa::static_keys::StaticSa::id).
     sas: BTreeMap<String, Tracked>,
-    /// The end of the last reservation, in case the file is removed.
-    next_iv: u64,
+    /// The file as this process has last read or written it, in case it is removed.
+    file: File,
     written_at: Option<Instant>,
     /// Why the last write has failed, if it has.
     error: Option<String>,
@@ -67,17 +66,16 @@ struct File {
 }
 
 impl StaticSaStore {
-    pub(crate) fn new(state_dir: &Path) -> Self {
-        Self { directory: state_dir.to_owned(), ..Self::default() }
+    pub(crate) fn open(state_dir: &Path) -> Result<Self, Unreadable> {
+        let file = File::load(state_dir)?;
+        Ok(Self { directory: state_dir.to_owned(), file, ..Self::default() })
     }
 
     /// Continues new SAs from their stored state. Call it before they are published.
     pub(crate) fn adopt(&mut self, paths: &PeerPaths, plane: &mut Plane) {
-        let mut file = None;
         for (sa, end) in paths.static_sas().filter(|(_, end)| !end.has_mirror()) {
             let id = sa.id();
-            let file = file.get_or_insert_with(|| File::load(&self.directory));
-            let stored = file.sequences.get(&id).copied().unwrap_or(0);
+            let stored = self.file.sequences.get(&id).copied().unwrap_or(0);
             let tracked = self.sas.entry(id).or_insert_with_key(|id| {
                 Tracked::new(sa.spec.direction, open_mirror(id, plane), stored)
             });
@@ -116,7 +114,7 @@ impl StaticSaStore {
 
     /// What `status` reports while the file cannot be written.
     pub(crate) fn problem(&self) -> Option<Warning> {
-        let problem = format!("cannot write {FILE_NAME}: {}", self.error.as_ref()?);
+        let problem = format!("cannot write {}: {}", STATIC_SAS.name, self.error.as_ref()?);
         let fix = "make the state directory writable: static SAs send only with stored IVs";
         Some(Warning::new("keys", "static SAs", problem, fix))
     }
@@ -129,22 +127,22 @@ impl StaticSaStore {
         let result = self.try_write(margin, iv_count);
         let error = result.as_ref().err().map(ToString::to_string);
         if let (None, Err(error)) = (std::mem::replace(&mut self.error, error), &result) {
-            tracing::error!(%error, "cannot write {FILE_NAME}: static SAs may send nothing");
+            tracing::error!(%error, "cannot write {}: static SAs may send nothing", STATIC_SAS.name);
         }
         result.ok()
     }
 
     fn try_write(&mut self, margin: u64, iv_count: u64) -> io::Result<Range<u64>> {
         // The file is read again, because the new process of a failed hot restart has written it.
-        let mut file = File::load(&self.directory);
-        let first_iv = file.next_iv.max(self.next_iv).max(FIRST_IV | vector_at(since_epoch()));
+        let mut file = File::load(&self.directory).map_err(io::Error::other)?;
+        let first_iv = file.next_iv.max(self.file.next_iv).max(FIRST_IV | vector_at(since_epoch()));
         file.next_iv = first_iv.saturating_add(iv_count);
         file.sequences.extend(self.sas.iter().map(|(id, sa)| (id.clone(), sa.sequence(margin))));
-        write_private(&self.directory, FILE_NAME, &serde_json::to_string(&file)?)?;
+        STATIC_SAS.store(&self.directory, &file)?;
         self.sas.iter_mut().for_each(|(id, sa)| sa.stored = file.sequences[id]);
-        self.next_iv = file.next_iv;
+        self.file = file;
         self.written_at = Some(Instant::now());
-        Ok(first_iv..file.next_iv)
+        Ok(first_iv..self.file.next_iv)
     }
 }
 
@@ -169,8 +167,8 @@ impl Tracked {
 }
 
 impl File {
-    fn load(directory: &Path) -> Self {
-        load_json(directory, FILE_NAME).unwrap_or_default()
+    fn load(directory: &Path) -> Result<Self, Unreadable> {
+        Ok(STATIC_SAS.load(directory)?.unwrap_or_default())
     }
 }
 
@@ -192,7 +190,7 @@ mod tests {
     use super::*;
 
     fn store_with_sas(directory: &Path, sequence: u64) -> StaticSaStore {
-        let mut store = StaticSaStore::new(directory);
+        let mut store = StaticSaStore::open(directory).unwrap();
         for (id, direction) in [("in", Direction::In), ("out", Direction::Out)] {
             let sa = Tracked::new(direction, SequenceMirror::default(), 0);
             sa.mirror.write(sequence);
@@ -205,7 +203,7 @@ mod tests {
     fn reserved_ivs_rise_across_processes_even_if_the_clock_is_behind() {
         let directory = tempfile::tempdir().unwrap();
         let next_iv = FIRST_IV + 2 * vector_at(since_epoch());
-        base::files::store_json(directory.path(), FILE_NAME, &File { next_iv, ..File::default() });
+        STATIC_SAS.store_or_log(directory.path(), &File { next_iv, ..File::default() });
         let mut stores = [(); 2].map(|()| store_with_sas(directory.path(), 1));
         let starts = [0, 1, 0].map(|process| stores[process].write(0, 67).unwrap().start);
         assert_eq!(starts, [0, 1, 2].map(|count| next_iv + count * 67));
@@ -220,7 +218,8 @@ mod tests {
     #[test]
     fn file_stays_ahead_of_outbound_sas_until_it_is_closed() {
         let directory = tempfile::tempdir().unwrap();
-        let stored = || Vec::from_iter(File::load(directory.path()).sequences.into_values());
+        let stored =
+            || Vec::from_iter(File::load(directory.path()).unwrap().sequences.into_values());
         let mut store = store_with_sas(directory.path(), 67);
         store.flush();
         assert_eq!(stored(), [67, 67 + SEQUENCE_MARGIN]);

@@ -19,8 +19,6 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::sockopt::{filter_icmp, never_fragment, set_receive_buffer, set_send_buffer};
 
-#[doc(hidden)]
-pub use crate::released::icmp::*;
 pub use message::{Header, Ignored, MIN_SIZE, Message, Quote, Quoted, TOKEN_LEN};
 
 /// The longest packet that a socket returns, in bytes.

@@ -2,27 +2,19 @@
 //! (`linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
+use netlink_packet_core::NLM_F_DUMP;
 use rustix::io::Errno;
-use wire::protocol::TCP;
 
 use super::address::octets;
-use super::netfilter::{ANY_FAMILY, Attributes, Message, attribute, nested, nfproto, u32_attr};
+use super::netfilter::{ANY_FAMILY, Attributes, Message, attribute, nested, nfproto};
 use super::{Context, Error, Netlink, ignore_errnos};
 
-/// Conntrack message types: the subsystem (`NFNL_SUBSYS_CTNETLINK`) in the upper byte, and the
-/// operation in the lower.
-const CT_NEW: u16 = 1 << 8;
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
-const CTA_PROTOINFO: u16 = 4;
-const CTA_NAT_SRC: u16 = 6;
-const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
@@ -30,9 +22,6 @@ const CTA_FILTER: u16 = 25;
 const FILTER_SOURCE: u32 = 1;
 const FILTER_PROTOCOL: u32 = 1 << 3;
 const FILTER_DESTINATION_PORT: u32 = 1 << 5;
-/// The conntrack status bits of an established connection: `IPS_SEEN_REPLY`, `IPS_ASSURED` and
-/// `IPS_CONFIRMED`.
-const STATUS_ESTABLISHED: u32 = 0b1110;
 
 /// A netlink connection to the kernel's conntrack table, in the namespace where it was opened.
 #[derive(Debug)]
@@ -57,7 +46,6 @@ pub struct Entry {
 /// There is no selection by IPv6 address, because many kernels invert that comparison
 /// (`ctnetlink_filter_match_tuple`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Selection {
     /// Every entry.
     All,
@@ -112,32 +100,6 @@ impl Conntrack {
         let tuple = encode_tuple(CTA_TUPLE_REPLY, protocol, reply);
         let response = self.0.query(context, Message::new(CT_GET, family, tuple)).ok()??;
         parse_entry(Attributes(&response.attributes))
-    }
-
-    /// Adds an established TCP or UDP connection with this source and destination, whose source is
-    /// translated to `translated`. It expires after `timeout` without a packet.
-    ///
-    /// # Errors
-    /// [`enum@Error`]; `EEXIST` if another connection has one of its tuples.
-    pub fn add_snat(
-        &mut self,
-        protocol: u8,
-        original @ [source, destination]: [SocketAddr; 2],
-        translated: SocketAddr,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let context = Context { operation: "add an entry to", device: "the conntrack table" };
-        let mut attributes = vec![
-            encode_tuple(CTA_TUPLE_ORIG, protocol, original),
-            // Pass the untranslated reply tuple: the kernel applies the SNAT attribute to it.
-            encode_tuple(CTA_TUPLE_REPLY, protocol, [destination, source]),
-            encode_snat(translated),
-            u32_attr(CTA_STATUS, STATUS_ESTABLISHED),
-            u32_attr(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
-        ];
-        attributes.extend((protocol == TCP).then(tcp_protoinfo));
-        let message = Message::new(CT_NEW, nfproto(source.is_ipv4()), attributes.concat());
-        self.0.modify(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Visits every entry, and deletes those for which `keep` returns false. Returns the number
@@ -196,24 +158,6 @@ fn encode_tuple(kind: u16, protocol: u8, endpoints: [SocketAddr; 2]) -> Vec<u8> 
         |index: u16| attribute(2 + index, &endpoints[usize::from(index)].port().to_be_bytes());
     let transport = nested(2, &[attribute(1, &[protocol]), port_attr(0), port_attr(1)]);
     nested(kind, &[nested(1, &[address_attr(0), address_attr(1)]), transport])
-}
-
-/// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum
-/// IPv6 address) and 3 (ports). The maximums are omitted, so each range has a single value.
-fn encode_snat(to: SocketAddr) -> Vec<u8> {
-    let address = attribute(if to.is_ipv4() { 1 } else { 4 }, &octets(to.ip()));
-    nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
-}
-
-/// Encodes `CTA_PROTOINFO_TCP`, whose nested attribute types are 1 (state), and 4 and 5 (flags and
-/// mask of each direction). Window checks are disabled, because the window scales are unknown.
-fn tcp_protoinfo() -> Vec<u8> {
-    const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
-    const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
-    let flags_attr = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);
-    let tcp =
-        nested(1, &[attribute(1, &[TCP_CONNTRACK_ESTABLISHED]), flags_attr(4), flags_attr(5)]);
-    nested(CTA_PROTOINFO, &[tcp])
 }
 
 fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {

@@ -17,7 +17,6 @@ const MAX_EQUAL_ROUTES: u32 = 256;
 
 /// The optional attributes of a route, as in ip-route(8).
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct RouteOptions {
     /// The next hop.
     pub via: Option<IpAddr>,

@@ -58,7 +58,6 @@ pub struct Link {
 
 /// A device's counts of outgoing packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TransmitCounts {
     /// `tx_packets`. A TAP has sent a packet when a program has read it.
     pub sent: u64,

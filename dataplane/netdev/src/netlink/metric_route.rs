@@ -16,7 +16,6 @@ use super::{Context, Error, Netlink, paths};
 
 /// A route through a next hop, or one of type `unreachable`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct MetricRoute {
     /// The destination.
     pub prefix: Prefix,

@@ -47,8 +47,6 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::released::netlink::*;
 use decode::{Message, decode_messages};
 pub use link::{Link, TransmitCounts};
 pub use monitor::{LinkEvents, Monitor};

@@ -9,8 +9,6 @@ use rustix::net::RecvFlags;
 use rustix::net::netlink::SocketAddrNetlink;
 
 use super::{Error, Netlink, decode_messages};
-#[doc(hidden)]
-pub use crate::released::netlink::monitor::*;
 
 /// The multicast groups for link and address events (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).

@@ -15,8 +15,6 @@ use wire::ids::{GROUP_BIT, MacAddr};
 
 use super::address::address_family;
 use super::{Context, Error, Netlink, ignore_errnos};
-#[doc(hidden)]
-pub use crate::released::netlink::neighbor::*;
 
 /// The `NDA_PROTOCOL` value that marks heddle's neighbour entries, so that those left by a killed
 /// process can be found. `rtnetlink.h` does not assign this number.

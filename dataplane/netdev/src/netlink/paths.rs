@@ -10,8 +10,6 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::address::{Prefix, default_prefix};
 use super::{Error, Netlink, decode_messages, neighbor, route};
-#[doc(hidden)]
-pub use crate::released::netlink::paths::*;
 use crate::sockopt::set_receive_buffer;
 
 /// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;

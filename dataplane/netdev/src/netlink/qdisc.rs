@@ -155,11 +155,6 @@ impl Netlink {
         self.remove_from(index, handle, &[FIRST_INGRESS, LAST_INGRESS, LAST_EGRESS])
     }
 
-    /// Removes only the classifier of [`Netlink::set_first_classifier`].
-    pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_from(index, handle, &[FIRST_INGRESS])
-    }
-
     /// Removes only the classifiers of [`Netlink::set_last_classifier`].
     pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         self.remove_from(index, handle, &[LAST_INGRESS, LAST_EGRESS])

@@ -17,8 +17,6 @@ use super::mark_route::MARK_TABLE;
 use super::route_dump::RouteFilter;
 use super::source::TABLE_ID_BASE;
 use super::{Context, Error, Netlink, paths};
-#[doc(hidden)]
-pub use crate::released::netlink::route::*;
 
 /// A unicast route.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

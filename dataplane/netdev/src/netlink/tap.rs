@@ -13,7 +13,6 @@ const IFLA_TUN_MULTI_QUEUE: u16 = 7;
 /// The conditions for opening a TAP. A process without `CAP_NET_ADMIN` must match the user and the
 /// group, where they are set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct TapAccess {
     /// The user's ID.
     pub user: Option<u32>,

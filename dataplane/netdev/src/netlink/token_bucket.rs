@@ -15,7 +15,6 @@ const LIMIT_OFFSET: usize = 24;
 
 /// The settings of a `tbf` qdisc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TokenBucket {
     /// The rate.
     pub bytes_per_second: u64,

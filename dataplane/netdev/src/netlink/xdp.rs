@@ -4,8 +4,6 @@ use derive_more::Display;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
 
 use super::{Error, Netlink};
-#[doc(hidden)]
-pub use crate::released::netlink::xdp::*;
 
 /// Where in a device's receive path a program runs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Display)]

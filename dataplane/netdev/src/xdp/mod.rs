@@ -38,8 +38,6 @@ pub use self::rule::{
 };
 pub use self::selector::{Selection, Selector};
 pub use super::netlink::xdp::Mode;
-#[doc(hidden)]
-pub use crate::released::xdp::*;
 
 use self::device::Device;
 use self::rule::CompiledRules;

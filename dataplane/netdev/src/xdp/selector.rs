@@ -16,7 +16,6 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../../xdp/generator.o");
 
 /// The frames that a [`Selector`] redirects.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Selection<'a> {
     /// All frames.
     All,

@@ -23,8 +23,6 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
-#[doc(hidden)]
-pub use crate::released::port::pcap::*;
 pub use reader::{CaptureError, Fault, Reader, Record};
 
 /// The state that all capture ports of one replay share: the current time, and the first write

@@ -9,7 +9,6 @@ use crate::wire::esp;
 /// Ethernet, IP and UDP headers. All payloads but the last have the same length. The length fields
 /// in the headers are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Batch {
     /// The length of the headers, in bytes.
     pub headers_len: usize,

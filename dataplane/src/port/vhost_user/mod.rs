@@ -48,7 +48,6 @@ const MAX_PAUSE: Nanos = Nanos(20_000);
 
 /// What a guest has done wrong in its memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Fault {
     #[error("a ring is misaligned or outside the guest's memory")]

@@ -9,7 +9,6 @@ use super::{BadCapture, MAX_CAPTURE_BYTES};
 
 /// The records of a capture that cannot be sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Skipped {
     /// Their number. An unreadable rest of the file counts as one.
     pub count: u64,

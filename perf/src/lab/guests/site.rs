@@ -12,7 +12,6 @@ use crate::lab::{Error, Result, network, query};
 
 /// What carries a network between hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-#[non_exhaustive]
 pub enum Fabric {
     /// The LAN itself, with the hosts' cards as parents.
     #[display("LAN")]

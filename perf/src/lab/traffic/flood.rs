@@ -18,7 +18,6 @@ const QUERY: &[u8] = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x07flooded\0\0\x01\0\x01";
 
 /// What a container sends as fast as it can.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the display texts describe the variants")]
 pub enum Flood {
     #[display("broadcasts")]
@@ -33,7 +32,6 @@ pub enum Flood {
 
 /// A round trip that needs heddle's threads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the display texts describe the variants")]
 pub enum Request {
     #[display("DNS at the gateway")]

@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 use netdev::netns::Netns;
 
 use super::{Error, Result, peer_timeout, set_poll_timeouts, socket_error};
-#[doc(hidden)]
-pub use crate::released::lab::traffic::http::*;
 
 /// The client's timeout for connecting, and again for the response.
 pub const HTTP_TIMEOUT: Duration = Duration::from_secs(1);

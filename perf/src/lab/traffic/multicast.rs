@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 use netdev::netns::Netns;
 
 use super::{Result, any_address, none_on_timeout, socket_error};
-#[doc(hidden)]
-pub use crate::released::lab::traffic::multicast::*;
 
 /// An administratively scoped group (RFC 5771).
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);

@@ -4,13 +4,15 @@
 mod compiled;
 mod table;
 
+use std::cell::Cell;
+
 use dataplane::flows::Decision;
 use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::Verdict;
 use dataplane::publish::Generation;
 use dataplane::time::Tick;
 
-use crate::tables::conntrack::ReadsCell;
+use crate::tables::conntrack::Reads;
 use compiled::{V4_WORDS, V6_WORDS};
 use table::{CAPACITY, Table};
 pub(crate) use table::{Context, Extras, Outcome};
@@ -39,7 +41,7 @@ pub struct FlowCache {
     v6: Table<V6_WORDS>,
     epoch: Option<Epoch>,
     /// The lookups of SNAT entries for the current packet.
-    pub(crate) snat_reads: ReadsCell,
+    pub(crate) snat_reads: Cell<Reads>,
     lookups: u32,
     misses: u32,
     /// The remaining number of packets for which the cache is bypassed.

@@ -1,22 +1,16 @@
-//! Copies conntrack entries into a new table: at startup, at an upgrade from version 2 of the
-//! memory layout, and for `heddle explain`.
+//! Copies conntrack entries into a new table: at startup, and for `heddle explain`.
 //!
 //! Entries refer to networks (or ports, in the ACL table) by number, and a restart may renumber
 //! those. So a persistent table also stores the *owner* of each number: a hash of that network's or
 //! port's name.
 
 use dataplane::ids::SegmentId;
-use dataplane::shm::{Layout, SharedLines};
+use dataplane::shm::SharedLines;
 use dataplane::sync::{AtomicU64, Ordering};
 use dataplane::time::Tick;
 
 use super::hash::Kind;
-use super::{BUCKET_LINES, Connection, Inserted, LAYOUT, Slot, State, Table, WAYS, notes};
-use crate::tables::maglev::mix;
-
-/// The shared-memory layout of releases 147231e and 713f164: each bucket has one cache line of
-/// states, and one per connection.
-pub const LAYOUT_V2: Layout = Layout { version: 2, ..LAYOUT };
+use super::{BUCKET_LINES, Connection, Inserted, Slot, State, Table, WAYS, notes};
 
 /// The number of cache lines that store a name hash for each network or port number.
 pub(super) const NAME_HASH_LINES: usize = (1 << u16::BITS) / 8;
@@ -125,33 +119,6 @@ impl Table {
             .for_each(|word| word.store(0, Ordering::Relaxed));
     }
 
-    /// Like [`Table::import`], from a table with [`LAYOUT_V2`]. Network numbers are kept, and the
-    /// old table's writers must be paused.
-    pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
-        let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
-        let entries = |is_alive: bool| {
-            let buckets = from.chunks_exact(1 + WAYS);
-            let slots = buckets.flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
-            slots.filter_map(move |(state, line)| {
-                let state = Some(State(state.load(Ordering::Acquire)))
-                    .filter(|state| state.survives_copy(now) && state.is_alive(now) == is_alive)?;
-                let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
-                let is_dnat = state.tag() == layout_2_tag(seed, &connection);
-                Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state, false))
-            })
-        };
-        let lost = self.add_all(entries(true), now);
-        // This layout has no reverse index, so an ended entry is superseded if a live one has its
-        // reply tuple.
-        let ended = entries(false).map(|(kind, old, state, _)| {
-            let [_, reverse] = self.key.hash_both_ways(kind, &old);
-            let newer = self.search_index(reverse, now, |live| old.reply_key().matches(live));
-            (kind, old, state, newer.is_some())
-        });
-        self.add_all(ended, now);
-        lost
-    }
-
     /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and
     /// of this table's size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
@@ -192,14 +159,4 @@ impl Table {
         };
         entries.filter(fails_to_insert).count()
     }
-}
-
-/// The hash tag of a DNAT entry in version 2 of the table's memory layout.
-pub(super) fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
-    let Connection { segment, protocol, client, .. } = *connection;
-    let [high, low] = client.address.to_words();
-    let other_fields =
-        u64::from(client.port & 0x3fff) << 32 | u64::from(segment.0) << 8 | u64::from(protocol);
-    let hash = mix(mix(high ^ seed).wrapping_add(low) ^ other_fields.rotate_left(13));
-    (hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
 }

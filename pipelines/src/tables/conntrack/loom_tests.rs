@@ -83,8 +83,8 @@ fn loom_concurrent_snat_inserts_get_different_ports() {
         };
         let snat_address = SnatAddress::Own;
         let handle =
-            thread::spawn(move || table_clone.insert_outward(&outward(1), snat_address, Tick(9)));
-        let result_a = table.insert_outward(&outward(2), snat_address, Tick(9));
+            thread::spawn(move || table_clone.insert_outbound(&outward(1), snat_address, Tick(9)));
+        let result_a = table.insert_outbound(&outward(2), snat_address, Tick(9));
         let result_b = handle.join().unwrap();
         let (Inserted::New(entry_a), Inserted::New(entry_b)) = (result_a, result_b) else {
             assert!([result_a, result_b].contains(&Inserted::Busy), "{result_a:?} {result_b:?}");
@@ -92,8 +92,12 @@ fn loom_concurrent_snat_inserts_get_different_ports() {
         };
         assert_ne!(entry_a.service, entry_b.service);
         for entry in [entry_a, entry_b] {
-            let found =
-                table.inward(entry.protocol, entry.client, (entry.service, snat_address), Tick(9));
+            let found = table.find_inbound(
+                entry.protocol,
+                entry.client,
+                (entry.service, snat_address),
+                Tick(9),
+            );
             assert_eq!(found.map(|found| found.connection), Some(entry));
         }
     });

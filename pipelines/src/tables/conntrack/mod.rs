@@ -73,7 +73,7 @@ pub use ended::{Expired, LINGER};
 use hash::{Hash, Key, Kind};
 pub(crate) use hint::Candidate;
 pub use hint::Hint;
-pub use import::{LAYOUT_V2, lines_with_trailer};
+pub use import::lines_with_trailer;
 pub use insert::Inserted;
 pub(crate) use insert::IsDispensable;
 use layout::{
@@ -83,7 +83,6 @@ use layout::{
 pub use meter::Meter;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
-pub(crate) use witness::ReadsCell;
 pub use witness::{Reads, Witness};
 
 /// The shared-memory layout of a conntrack table.

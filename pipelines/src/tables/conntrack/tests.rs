@@ -446,26 +446,6 @@ fn scans_find_every_entry_and_leave_unused_pages_unallocated() {
     assert!((file.metadata().unwrap().blocks() - blocks) * 512 <= 67 * 2 * 4096);
 }
 
-#[test]
-fn superseded_entry_of_layout_2_matches_no_reply() {
-    let (ended, live) = (sample_conn(), connection(socket(5, 1000), 3, 2));
-    let lines = SharedLines::heap(1 + WAYS);
-    for (way, connection) in [live, ended].into_iter().enumerate() {
-        let table = table_with(connection);
-        apply_events(&table, &connection, HANDSHAKE, Tick(0));
-        table.abort(Tick(0), |entry| *entry == live);
-        let (_, state) = table.entries(Tick(1)).next().unwrap();
-        let state = state.copied_from(import::layout_2_tag(0, &connection), state);
-        lines[0].0[way].store(state.0, Ordering::Relaxed);
-        connection.write(&lines[1 + way]);
-    }
-    let table = table(1024);
-    assert_eq!(table.import_layout_2(&lines, Tick(1)), 0);
-    assert_eq!(find(&table, &live, Tick(1)), Some(live));
-    assert_eq!(table.find_ended(&ended.request(), Tick(1)).unwrap().0, ended);
-    assert_eq!(table.find_ended(&live.reply_key(), Tick(1)), None);
-}
-
 /// The guard stands for a tc program in the middle of an insertion.
 #[test]
 fn releasing_abandoned_locks_takes_none_from_a_running_program() {

@@ -2,8 +2,6 @@
 //! that an entry is unchanged.
 
 use std::cell::Cell;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use dataplane::ids::MacAddr;
 use dataplane::sync::Ordering;
@@ -54,35 +52,6 @@ impl Reads {
     #[inline(always)]
     pub fn note(reads: &Cell<Self>, found: Option<&Found<'_>>) {
         reads.set(Self { count: reads.get().count.wrapping_add(1), last: Witness::of(found) });
-    }
-}
-
-/// Like a `Cell` of [`Reads`], for a released type that has to stay `Sync`. One thread uses it.
-#[derive(Default)]
-pub(crate) struct ReadsCell {
-    count: AtomicU32,
-    slot: AtomicU32,
-    state: AtomicU64,
-}
-
-impl ReadsCell {
-    /// Records a lookup and its result.
-    #[inline(always)]
-    pub(crate) fn note(&self, found: Option<&Found<'_>>) {
-        let Witness { slot, state } = Witness::of(found);
-        self.count.store(self.count.load(Relaxed).wrapping_add(1), Relaxed);
-        self.slot.store(slot.0, Relaxed);
-        self.state.store(state, Relaxed);
-    }
-
-    pub(crate) fn get(&self) -> Reads {
-        let count = self.count.load(Relaxed);
-        let last = Witness { slot: Hint(self.slot.load(Relaxed)), state: self.state.load(Relaxed) };
-        if count == 0 { Reads::default() } else { Reads { count, last } }
-    }
-
-    pub(crate) fn clear(&self) {
-        self.count.store(0, Relaxed);
     }
 }
 

@@ -12,7 +12,6 @@ use crate::tables::maglev::mix;
 
 /// A further requirement of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Condition {
     /// The initiator is in the set.
     Source(SharedSet),
@@ -24,7 +23,6 @@ pub enum Condition {
 
 /// The addresses of one subject.
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct AddressSet {
     /// The addresses that belong to it.
     pub members: Ranges,

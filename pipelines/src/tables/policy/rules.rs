@@ -27,7 +27,6 @@ pub struct Rules {
 
 /// How an ACL applies to one endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Binding {
     /// Whether verdicts take effect.
     pub mode: Mode,
@@ -56,7 +55,6 @@ pub struct Binding {
 
 /// Whether the verdicts of an ACL take effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Mode {
     /// Denied packets are dropped.
     #[default]
@@ -112,8 +110,7 @@ impl Rules {
         if conditions.iter().all(Vec::is_empty) {
             conditions = Vec::new();
         }
-        // Basic ACLs have the hash of version 0.3.0, whose tracked flows then stay valid across an
-        // upgrade.
+        // Tracked flows outlive the process, so the hash of equal rules must not change.
         let mut edition = if classifier.rules.is_empty() { 0 } else { classifier.rules_hash };
         if binding.owner.is_some() || !conditions.is_empty() {
             let mut hasher = DefaultHasher::new();

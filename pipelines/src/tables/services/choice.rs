@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use dataplane::ids::MacAddr;
 
-use super::{Backend, Balance, Service};
+use super::{Algorithm, Backend, RoundRobin, Service};
 use crate::packet::address::Socket;
 
 impl Service {
@@ -28,16 +28,19 @@ impl Service {
             client.stable_hash() ^ listener.stable_hash()
         };
         let hashed_index = || self.maglev.as_ref().map_or(0, |ring| ring.pick(flow_hash));
-        let first_index = last.and_then(|last| self.affine_index(last)).unwrap_or_else(|| {
-            match (&self.round_robin, self.settings.balance) {
-                (Some(schedule), _) => schedule.next().unwrap_or_else(hashed_index),
-                (None, Balance::Maglev) => hashed_index(),
-                (None, Balance::LeastConnections) if has_affinity && is_external => hashed_index(),
-                (None, Balance::LeastConnections) => {
-                    self.least_loaded().unwrap_or_else(hashed_index)
+        let first_index =
+            last.and_then(|last| self.affine_index(last)).unwrap_or_else(|| {
+                match self.settings.algorithm {
+                    Algorithm::Maglev => hashed_index(),
+                    Algorithm::RoundRobin => self
+                        .round_robin
+                        .as_ref()
+                        .and_then(RoundRobin::next)
+                        .unwrap_or_else(hashed_index),
+                    Algorithm::LeastConnections if has_affinity && is_external => hashed_index(),
+                    Algorithm::LeastConnections => self.least_loaded().unwrap_or_else(hashed_index),
                 }
-            }
-        });
+            });
         let (before, rest) =
             self.backends.split_at(first_index.checked_rem(self.backends.len()).unwrap_or(0));
         let backends = rest.iter().chain(before);
@@ -47,7 +50,7 @@ impl Service {
     /// Whether the choice of a backend depends on no count of connections.
     #[inline(always)]
     pub(crate) fn chooses_by_hash(&self) -> bool {
-        self.settings.balance == Balance::Maglev && self.round_robin.is_none()
+        self.settings.algorithm == Algorithm::Maglev
     }
 
     /// The index of the backend that a client has `last` used, at any port of the service.
@@ -69,7 +72,7 @@ impl Service {
     }
 
     pub(crate) fn count_connection(&self, backend: Socket) {
-        if self.settings.balance == Balance::LeastConnections
+        if self.settings.algorithm == Algorithm::LeastConnections
             && let Some(index) = self.backend_index(backend)
         {
             self.conn_counts[index].fetch_add(1, Ordering::Relaxed);

@@ -261,6 +261,6 @@ fn start_offload(
     let state = WorkerState { connections, flows, balancing, ..WorkerState::new(Arc::clone(fdb)) };
     let mut sweeper = Sweeper::new(Arc::clone(programs.table()), new_prober(), state);
     sweeper.set_devices(devices);
-    sweeper.restore_connections(&bench.tables(), bench.now());
+    sweeper.retire_templates();
     sweeper
 }

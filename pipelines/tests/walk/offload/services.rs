@@ -199,7 +199,7 @@ fn unsupported_services() -> [Bench; 3] {
     };
     [
         bench_with(Settings { affinity: Some(IdleTimeout::TCP), ..Settings::of(TCP) }),
-        bench_with(Settings { balance: Balance::LeastConnections, ..Settings::of(TCP) }),
+        bench_with(Settings { algorithm: Algorithm::LeastConnections, ..Settings::of(TCP) }),
         with_backends(&BACKENDS).and(|tables| crate::policy::set_dscp(tables, 0, 46)),
     ]
 }

@@ -31,7 +31,7 @@ impl Observer {
     /// pass otherwise.
     pub(super) fn start(site: &mut Site) -> Self {
         let wiretap = Wiretap::start(site);
-        let probes = Probes::start(site, &routes(site.layout, site.host.version));
+        let probes = Probes::start(site, &routes(site.layout));
         let to_block = probes.forbidden().filter(|probe| probe.route.class == Class::Blocked);
         let closed =
             wait_for_all(to_block, CONVERGENCE_TIMEOUT, |probe| probe.has_arrivals_after(0));
@@ -52,10 +52,8 @@ impl Observer {
 
     /// Causes an event and checks its cost. Returns whether all traffic has resumed.
     pub(super) fn observe(&mut self, event: Event, site: &mut Site) -> bool {
-        let version = site.host.version;
         let mut violations = Vec::new();
-        let hold =
-            |time| violations.extend(self.hold(Row::of(event, version, Duration::MAX), time));
+        let hold = |time| violations.extend(self.hold(Row::of(event, Duration::MAX), time));
         let timeline = event.cause(site, hold);
         let duration = timeline.duration();
         // TCP doubles its retransmission timeout, so it can stay silent for as long again.
@@ -65,11 +63,10 @@ impl Observer {
             "{event:?}: {duration:.1?}, and {:.1?} until all replies",
             timeline.ready.elapsed()
         );
-        violations.extend(self.check_requests(Row::of(event, version, duration), &timeline));
+        violations.extend(self.check_requests(Row::of(event, duration), &timeline));
         violations.extend(self.check_forbidden());
         violations.iter().for_each(|text| println!("    {text}"));
-        self.violations
-            .extend(violations.iter().map(|text| format!("{event:?} of {version:?}: {text}")));
+        self.violations.extend(violations.iter().map(|text| format!("{event:?}: {text}")));
         silent.is_empty()
     }
 

@@ -2,7 +2,6 @@
 
 use tests::prelude::*;
 
-use super::daemon::Version::{self, *};
 use super::event::Event::{self, *};
 use super::probe::Probe;
 use super::route::Class;
@@ -49,8 +48,6 @@ enum Traffic {
 pub(super) struct Row {
     title: &'static str,
     events: &'static [Event],
-    /// The versions that run before the event.
-    versions: &'static [Version],
     /// Whether the row holds only for an event that ends within [`UNNOTICED_SILENCE`].
     is_brief: bool,
     /// In the order of [`Traffic`].
@@ -86,52 +83,19 @@ const TABLE: &[Row] = &[
         &[Stop, LongStop],
         [Nothing, Nothing, Loss, Loss, Errors, Loss, Loss, Errors],
     ),
-    // The old process hands over no DNS socket or query, and ends its gossip when the handoff
-    // begins.
-    row(
-        "upgrade from 0.3.0",
-        &[Upgrade],
-        [Nothing, Nothing, Nothing, Nothing, Nothing, Nothing, Loss, Errors],
-    )
-    .leaving(&[V0_3])
-    .brief(),
-    row(
-        "a longer upgrade from 0.3.0",
-        &[Upgrade],
-        [Nothing, Loss, Nothing, Loss, Errors, Loss, Loss, Errors],
-    )
-    .leaving(&[V0_3]),
-    // Packets are lost for a moment between the exit of the old process and `ready`.
-    row(
-        "upgrade from 0.2.0 or 0.1.0",
-        &[Upgrade],
-        [Loss, Loss, Loss, Loss, Errors, Loss, Loss, Errors],
-    )
-    .leaving(&[V0_1, V0_2]),
-    row("restart from 0.3.0", &[Restart], [Nothing, Loss, Loss, Loss, Errors, Loss, Loss, Errors])
-        .leaving(&[V0_3]),
-    // The conntrack tables end with the process.
-    row(
-        "restart from 0.2.0 or 0.1.0",
-        &[Restart],
-        [Resets, Resets, Resets, Resets, Errors, Resets, Loss, Errors],
-    )
-    .leaving(&[V0_1, V0_2]),
 ];
 
 const fn row(title: &'static str, events: &'static [Event], costs: [Cost; 8]) -> Row {
-    Row { title, events, versions: &[V0_4, V0_5, V0_6, Current], is_brief: false, costs }
+    Row { title, events, is_brief: false, costs }
 }
 
 impl Row {
-    /// The row for an event that has lasted for `duration`, on a host that ran `version` before.
-    pub(super) fn of(event: Event, version: Version, duration: Duration) -> &'static Self {
+    /// The row for an event that has lasted for `duration`.
+    pub(super) fn of(event: Event, duration: Duration) -> &'static Self {
         let applies = |row: &&Self| {
-            row.events.contains(&event)
-                && row.versions.contains(&version)
-                && (!row.is_brief || duration <= UNNOTICED_SILENCE)
+            row.events.contains(&event) && (!row.is_brief || duration <= UNNOTICED_SILENCE)
         };
-        TABLE.iter().find(applies).unwrap_or_else(|| panic!("no row for {event:?} of {version:?}"))
+        TABLE.iter().find(applies).unwrap_or_else(|| panic!("no row for {event:?}"))
     }
 
     pub(super) fn cost(&self, probe: &Probe) -> Cost {
@@ -140,10 +104,6 @@ impl Row {
 
     const fn brief(self) -> Self {
         Self { is_brief: true, ..self }
-    }
-
-    const fn leaving(self, versions: &'static [Version]) -> Self {
-        Self { versions, ..self }
     }
 
     fn markdown(&self) -> String {

@@ -4,34 +4,20 @@ use tests::prelude::*;
 
 use crate::released::retry;
 
-/// A release, or the binary under test.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Version {
-    V0_1,
-    V0_2,
-    V0_3,
-    V0_4,
-    V0_5,
-    V0_6,
-    Current,
-}
-
 pub(super) struct Daemon {
     /// `None` while it is down.
     switch: Option<Switch>,
     supervisor: Supervisor,
-    pub(super) version: Version,
     binary: PathBuf,
     pub(super) client: Client,
 }
 
 impl Daemon {
     /// A daemon that is not started yet. Its API socket is `NAME.api` in `directory`.
-    pub(super) fn new(directory: &Path, name: &str, version: Version, binary: &Path) -> Self {
+    pub(super) fn new(directory: &Path, name: &str, binary: &Path) -> Self {
         Self {
             switch: None,
             supervisor: Supervisor::start(directory, name),
-            version,
             binary: binary.to_owned(),
             client: Client::new(directory.join(name).with_extension("api")),
         }
@@ -85,7 +71,6 @@ impl Daemon {
 
     /// Selects the binary under test for later starts and commands.
     pub(super) fn set_current(&mut self) {
-        self.version = Version::Current;
         self.binary = heddle();
     }
 

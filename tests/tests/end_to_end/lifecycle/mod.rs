@@ -17,7 +17,6 @@ mod wiretap;
 use tests::prelude::*;
 
 use check::Observer;
-pub(crate) use daemon::Version;
 pub(crate) use event::Event;
 pub(crate) use site::Layout;
 use site::{Role, Site};
@@ -46,9 +45,8 @@ mod full {
 #[derive(Debug)]
 pub(crate) struct Scenario {
     pub(crate) layout: Layout,
-    /// The binary with which all hosts start, and its version.
+    /// The binary with which all hosts start.
     pub(crate) binary: PathBuf,
-    pub(crate) version: Version,
     /// Whether the kernel opens connections to services before the first event, as on a busy host.
     pub(crate) has_service_flows: bool,
     pub(crate) events: Vec<Event>,
@@ -58,7 +56,7 @@ impl Scenario {
     pub(crate) fn run(&self) {
         let role = Random::new(seed()).choose(&[Role::Manager, Role::Worker]);
         println!("HEDDLE_SEED={}: {role:?}, {self:?}", seed());
-        let mut site = Site::start(self.layout, role, self.version, &self.binary);
+        let mut site = Site::start(self.layout, role, &self.binary);
         let mut observer = Observer::start(&mut site);
         if self.has_service_flows {
             site.start_service_flows();
@@ -73,13 +71,7 @@ impl Scenario {
         for last in (1..events.len()).rev() {
             events.swap(last, random.below(last + 1));
         }
-        Self {
-            layout,
-            binary: heddle(),
-            version: Version::Current,
-            has_service_flows: false,
-            events,
-        }
+        Self { layout, binary: heddle(), has_service_flows: false, events }
     }
 
     fn with_service_flows(self) -> Self {

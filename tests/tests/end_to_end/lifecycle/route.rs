@@ -2,7 +2,6 @@
 
 use tests::prelude::*;
 
-use super::daemon::Version;
 use super::site::{BLOCKED_PORT, LOCAL_VIP, Layout, PUBLISHED_BLOCKED_PORT};
 
 /// A client's namespace and a destination.
@@ -12,8 +11,6 @@ pub(super) struct Route {
     pub(super) client: &'static str,
     pub(super) server: SocketAddr,
     pub(super) class: Class,
-    /// The first version that has this route.
-    since: Version,
 }
 
 /// What decides about the cost of an event for a route.
@@ -36,13 +33,12 @@ pub(super) enum Class {
     Isolated,
 }
 
-/// The routes of a site whose hosts start with `version`.
-pub(super) fn routes(layout: Layout, version: Version) -> Vec<Route> {
+/// The routes of a site.
+pub(super) fn routes(layout: Layout) -> Vec<Route> {
     let mut routes = local_routes();
     if layout != Layout::Alone {
         routes.extend(cluster_routes());
     }
-    routes.retain(|route| route.since <= version);
     routes
 }
 
@@ -55,20 +51,16 @@ fn local_routes() -> Vec<Route> {
         route("VIP", Local, "client", LOCAL_VIP),
         route("egress", Local, "client", "192.0.2.1"),
         route("published port", Local, "outside", "192.0.2.11").port(PUBLISHED_PORT),
-        route("between networks", Local, "neighbour", "192.0.2.11")
-            .port(PUBLISHED_PORT)
-            .since(Version::V0_2),
-        route("host to container", Local, "host", "10.9.1.11").since(Version::V0_2),
+        route("between networks", Local, "neighbour", "192.0.2.11").port(PUBLISHED_PORT),
+        route("host to container", Local, "host", "10.9.1.11"),
         route("gateway", GatewayDns("server."), "client", "10.9.1.1").port(53),
         route("127.0.0.11", LoopbackDns("server."), "client", "127.0.0.11").port(53),
         route("denied by an ACL", Blocked, "client", "10.9.1.12").port(BLOCKED_PORT),
         route("egress, dropped by a rule", Blocked, "client", "192.0.2.1").port(BLOCKED_PORT),
         route("published port, dropped by a rule", Blocked, "outside", "192.0.2.11")
-            .port(PUBLISHED_BLOCKED_PORT)
-            .since(Version::V0_2),
+            .port(PUBLISHED_BLOCKED_PORT),
         route("container to host, dropped by a rule", Blocked, "client", "10.9.1.1")
-            .port(BLOCKED_PORT)
-            .since(Version::V0_2),
+            .port(BLOCKED_PORT),
         route("into another network", Isolated, "neighbour", "10.9.1.11"),
     ]
 }
@@ -92,7 +84,7 @@ fn cluster_routes() -> Vec<Route> {
 
 fn route(name: &'static str, class: Class, client: &'static str, server: &str) -> Route {
     let server = SocketAddr::new(ip(server), ECHO_PORT);
-    Route { name, client, server, class, since: Version::V0_1 }
+    Route { name, client, server, class }
 }
 
 impl Route {
@@ -108,9 +100,5 @@ impl Route {
     fn port(mut self, port: u16) -> Self {
         self.server.set_port(port);
         self
-    }
-
-    fn since(self, since: Version) -> Self {
-        Self { since, ..self }
     }
 }

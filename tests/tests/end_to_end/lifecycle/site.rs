@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use api::show::flows;
 use tests::prelude::*;
 
-use super::daemon::{Daemon, Version};
+use super::daemon::Daemon;
 
 /// The port of the echo servers that firewall rules and ACLs block.
 pub(super) const BLOCKED_PORT: u16 = 7002;
@@ -86,9 +86,9 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn start(layout: Layout, role: Role, version: Version, binary: &Path) -> Self {
+    pub(super) fn start(layout: Layout, role: Role, binary: &Path) -> Self {
         let testbed = Testbed::empty();
-        let daemon = |name| Daemon::new(testbed.directory(), name, version, binary);
+        let daemon = |name| Daemon::new(testbed.directory(), name, binary);
         let mut site = Self {
             host: daemon("host"),
             peer: (layout != Layout::Alone).then(|| daemon("peer")),
@@ -108,16 +108,9 @@ impl Site {
 
     /// Adds the firewall rules and ACLs that close the routes to [`BLOCKED_PORT`].
     pub(super) fn block(&mut self) {
-        // Like an administrator's rules, these name the device that the running version uses.
-        let (device, published_port) = match self.host.version {
-            Version::V0_1 | Version::V0_2 => ("heddle-out", PUBLISHED_BLOCKED_PORT),
-            Version::V0_3 | Version::V0_4 | Version::V0_5 | Version::V0_6 | Version::Current => {
-                ("br-hd-web", BLOCKED_PORT)
-            }
-        };
-        let rule = |key, port| format!("{key} . th dport {{ \"{device}\" . {port} }} drop");
+        let rule = |key, port| format!("{key} . th dport {{ \"br-hd-web\" . {port} }} drop");
         let from_containers = rule("iifname", BLOCKED_PORT);
-        let published = rule("oifname", published_port);
+        let published = rule("oifname", BLOCKED_PORT);
         self.namespaces["host"].nft(&format!(
             "table inet administrator {{
                 chain forward {{ type filter hook forward priority 0; {from_containers}; {published}; }}
@@ -229,11 +222,6 @@ impl Site {
     fn close_forward_chain(&self) {
         let host = &self.namespaces["host"];
         host.exec("iptables -P FORWARD DROP");
-        // Version 0.1.0 leaves those rules to the administrator.
-        if self.host.version == Version::V0_1 {
-            host.exec("iptables -A FORWARD -i heddle-out -j ACCEPT");
-            host.exec("iptables -A FORWARD -o heddle-out -j ACCEPT");
-        }
     }
 
     fn start_host(&mut self) {

@@ -5,6 +5,7 @@ use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};
 use super::*;
 
 test_each_release! {
+    since_0_6:
     #[ignore = "it needs the released binary: tests/run released"]
     the_manager_is_upgraded_first,
     #[ignore = "it needs the released binary: tests/run released"]
@@ -13,60 +14,34 @@ test_each_release! {
     each_version_joins_a_cluster_of_the_other,
     #[ignore = "it needs the released binary: tests/run released"]
     no_handshake_at_a_published_port_is_lost_in_the_upgrade,
+    #[ignore = "it needs the released binary: tests/run released"]
+    a_released_workers_view_reveals_and_repairs_a_rollback,
 }
 
-mod rollback {
-    use super::*;
+/// The worker must keep the managers' signature, whether or not its version knows of it.
+fn a_released_workers_view_reveals_and_repairs_a_rollback(release: &Release) {
+    let pair = HostPair::new(release);
+    let manager = pair.start_first(&heddle());
+    let worker = pair.start_second("host-b", SECOND_ADDRESS, &release.binary());
+    worker.join(&manager.init_cluster(), FIRST_ADDRESS);
+    manager.wait_for_members(|member| member.state == "alive");
+    manager.stop();
+    let (state, copy) = (pair.state_dir(), pair.state_dir().with_extension("copy"));
+    stdout_of(Command::new("cp").arg("-a").args([&state, &copy]));
 
-    test_each_release! {
-        since_0_6:
-        #[ignore = "it needs the released binary: tests/run released"]
-        a_released_workers_view_reveals_and_repairs_a_rollback,
+    let manager = pair.start_first(&heddle());
+    for name in ["later", "last"] {
+        manager.run_until_accepted(&format!("network create {name} --driver overlay"));
+        worker.run_until_accepted(&format!("network inspect {name}"));
     }
+    manager.stop();
+    fs::remove_dir_all(&state).unwrap();
+    fs::rename(&copy, &state).unwrap();
 
-    /// The worker must keep the managers' signature, whether or not its version knows of it.
-    fn a_released_workers_view_reveals_and_repairs_a_rollback(release: &Release) {
-        let pair = HostPair::new(release);
-        let manager = pair.start_first(&heddle());
-        let worker = pair.start_second("host-b", SECOND_ADDRESS, &release.binary());
-        worker.join(&manager.init_cluster(), FIRST_ADDRESS);
-        manager.wait_for_members(|member| member.state == "alive");
-        manager.stop();
-        let (state, copy) = (pair.state_dir(), pair.state_dir().with_extension("copy"));
-        stdout_of(Command::new("cp").arg("-a").args([&state, &copy]));
-
-        let manager = pair.start_first(&heddle());
-        for name in ["later", "last"] {
-            manager.run_until_accepted(&format!("network create {name} --driver overlay"));
-            worker.run_until_accepted(&format!("network inspect {name}"));
-        }
-        manager.stop();
-        fs::remove_dir_all(&state).unwrap();
-        fs::rename(&copy, &state).unwrap();
-
-        let manager = pair.start_first(&heddle());
-        wait_until("the rollback is detected", || pair.first_log().contains("was rolled back"));
-        manager.run("cluster recover");
-        manager.run_until_accepted("network inspect last");
-    }
-}
-
-/// Version 0.4.0 reads the current format of the handoff, so it can take over.
-mod downgrade {
-    use super::*;
-
-    test_each_release! {
-        before_0_4:
-        #[ignore = "it needs the released binary: tests/run released"]
-        a_hot_restart_into_the_release_is_refused,
-    }
-
-    fn a_hot_restart_into_the_release_is_refused(release: &Release) {
-        let mut testbed = Testbed::start(Plan::pair(""));
-        let error = testbed.upgrade(&["--binary", release.binary().to_str().unwrap()]).unwrap_err();
-        assert_contains(&error, "cannot take over");
-        testbed.assert_pings("a", "b");
-    }
+    let manager = pair.start_first(&heddle());
+    wait_until("the rollback is detected", || pair.first_log().contains("was rolled back"));
+    manager.run("cluster recover");
+    manager.run_until_accepted("network inspect last");
 }
 
 fn no_handshake_at_a_published_port_is_lost_in_the_upgrade(release: &Release) {
@@ -118,14 +93,7 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     for upgraded_host in order {
         let old_objects = hosts[0].fetch_objects().unwrap();
         let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
-        // Release 713f164 attaches to a named bridge with a packet socket, whereas later versions
-        // add a TAP as a bridge port.
-        let reopens_bridges = release.name == "713f164" && upgraded_host == 0;
-        let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
-        let reopen_message =
-            |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
-        let expected = Vec::from_iter(bridges.filter(|_| reopens_bridges).map(reopen_message));
-        assert_eq!(reopened_ports, expected);
+        assert!(reopened_ports.is_empty(), "{reopened_ports:?}");
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);

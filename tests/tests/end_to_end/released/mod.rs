@@ -2,8 +2,8 @@
 //! load their state. `tests/released/README.md` describes the fixtures.
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is
-/// called with that [`Release`]. The prefixes `before_0_3:`, `before_0_4:` and `since_0_6:` select
-/// only those releases.
+/// called with that [`Release`]. The prefix `since_0_6:` selects the releases that can
+/// hand over to this version, and run beside it.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -16,19 +16,13 @@ macro_rules! test_each_release {
             )+
         }
     };
-    (before_0_3: $($tests:tt)+) => {
-        test_each_release!(@ r147231e $($tests)+);
-        test_each_release!(@ r713f164 $($tests)+);
-    };
-    (before_0_4: $($tests:tt)+) => {
-        test_each_release!(before_0_3: $($tests)+);
-        test_each_release!(@ r4d9e77fa $($tests)+);
-    };
     (since_0_6: $($tests:tt)+) => {
         test_each_release!(@ rfcd09af1 $($tests)+);
     };
     ($($tests:tt)+) => {
-        test_each_release!(before_0_4: $($tests)+);
+        test_each_release!(@ r147231e $($tests)+);
+        test_each_release!(@ r713f164 $($tests)+);
+        test_each_release!(@ r4d9e77fa $($tests)+);
         test_each_release!(@ r41a8d0e2 $($tests)+);
         test_each_release!(@ ree3e558c $($tests)+);
         test_each_release!(@ rae153416 $($tests)+);
@@ -36,7 +30,6 @@ macro_rules! test_each_release {
     };
 }
 
-mod direct;
 mod guest;
 mod hosts;
 mod interface;
@@ -44,9 +37,7 @@ mod lifecycle;
 mod machines;
 mod mixed;
 mod release;
-mod shared_link;
 mod state;
-mod veths;
 
 use tests::prelude::*;
 
@@ -55,11 +46,14 @@ use interface::Names;
 use release::Release;
 
 test_each_release! {
+    since_0_6:
     every_command_and_flag_is_offered,
     every_configuration_key_is_in_the_schema,
-    every_configuration_key_is_accepted,
     every_api_route_field_and_value_is_in_the_schema,
 }
+
+/// What the changelog lists as removed. Each is the start of a released name.
+const REMOVED_NAMES: &str = include_str!("../../../released/removed.txt");
 
 fn every_command_and_flag_is_offered(release: &Release) {
     assert_names(&released_names(release, "commands.txt"), &interface::cli_names(&heddle()));
@@ -78,10 +72,6 @@ fn hidden_flags_and_lab_scenarios_are_accepted() {
 
 fn every_configuration_key_is_in_the_schema(release: &Release) {
     compare_schema(release, "config");
-}
-
-fn every_configuration_key_is_accepted(release: &Release) {
-    release.check_configuration(&heddle());
 }
 
 fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
@@ -104,7 +94,9 @@ fn released_names(release: &Release, name: &str) -> Names {
 /// Fails with the released names that are missing from the current binary.
 fn check_names(released: &Names, current: &Names) -> Result<(), String> {
     assert!(!released.is_empty());
-    to_result(released.difference(current).map(|name| format!("{name} is gone")).collect())
+    let is_removed = |name: &str| REMOVED_NAMES.lines().any(|start| name.starts_with(start));
+    let missing = released.difference(current).filter(|name| !is_removed(name));
+    to_result(missing.map(|name| format!("{name} is gone")).collect())
 }
 
 /// Returns an error that lists where the current API responses differ from the released ones.

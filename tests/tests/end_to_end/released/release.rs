@@ -13,7 +13,7 @@ pub(crate) struct Release {
     #[serde(skip)]
     pub(crate) name: String,
     pub(crate) docker_options: BTreeMap<String, String>,
-    /// Additional API objects, which the first release did not support, in the order of creation.
+    /// Additional API objects in the order of creation.
     #[serde(default, rename = "object")]
     pub(crate) objects: Vec<Object>,
     /// The API routes of the plugin data tables in which the tests create a record.

@@ -97,7 +97,7 @@ impl Allocations {
             }
             Grant::Port { protocol, port, service, network } => {
                 let key = port_key(protocol, port);
-                // The grants of the first release name no network.
+                // A stored grant may name no network.
                 let is_allowed = is_name(&service)
                     && (network.is_empty() || is_name(&network))
                     && self

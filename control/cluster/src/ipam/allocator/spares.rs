@@ -17,7 +17,6 @@ use crate::ipam::grants::AddressBlock;
 
 /// A network that lacks free addresses of one IP version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Shortage {
     /// The network's name.
     pub network: String,

@@ -1,5 +1,5 @@
-//! Health, backup, CA rotation and recovery commands. They are not in
-//! [`AdminCommand`](super::AdminCommand), because adding variants would break the released API.
+//! Health, backup, CA rotation and recovery commands. Unlike an
+//! [`AdminCommand`](super::AdminCommand), each has a result of its own type.
 
 use std::collections::BTreeSet;
 

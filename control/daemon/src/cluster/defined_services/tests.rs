@@ -60,7 +60,7 @@ fn announce_tasks(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
 
 fn backend_states(node: &TestDaemon) -> Vec<String> {
     let backends = node.model().services["web"].spec.backends.iter();
-    backends.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
+    backends.map(|backend| format!("{} {}", backend.target, backend.state.name())).collect()
 }
 
 #[test]

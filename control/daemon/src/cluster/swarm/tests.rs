@@ -25,7 +25,6 @@ impl Manager {
 
     fn apply_catalog(&mut self) {
         let mut view = self.node.view(&[1, 2]);
-        view.members.values_mut().for_each(|member| member.version = SHARED_PORTS_VERSION);
         let services = self.catalog.values().cloned().map(CatalogEntry::Service);
         view.networks = services.map(|entry| entry.to_pseudo_network()).collect();
         view.networks.extend(NETWORKS.iter().map(network_definition));

@@ -16,7 +16,7 @@ impl Host {
     /// A host on which the instance `web` is the master.
     fn master() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let reader = Keepalived::restore(directory.path());
+        let reader = Keepalived::restore(directory.path()).unwrap();
         let mut host = Self { reader, writer: None, now: Instant::now(), directory };
         assert_eq!(host.role_after(0), Role::Other);
         host.open();
@@ -47,7 +47,7 @@ impl Host {
     }
 
     fn restart_heddle(&mut self) {
-        self.reader = Keepalived::restore(self.directory.path());
+        self.reader = Keepalived::restore(self.directory.path()).unwrap();
     }
 
     fn cause(&self, instance: &str) -> Option<String> {
@@ -132,7 +132,7 @@ fn instance_that_is_never_reported_is_named_unless_an_older_version_has_read_the
     host.role_after(5_000);
     assert_eq!(host.cause("web"), None);
     assert!(host.cause("www").unwrap().ends_with("the instance `www` (reported: `web`)"));
-    fs::remove_file(host.directory.path().join(INSTANCES_FILE)).unwrap();
+    fs::remove_file(host.directory.path().join(KEEPALIVED_INSTANCES.name)).unwrap();
     host.restart_heddle();
     host.role_after(5_000);
     assert_eq!(host.cause("web"), None);

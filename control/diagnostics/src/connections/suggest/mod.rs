@@ -17,7 +17,6 @@ pub use yaml::{HEADING, NOTE_PREFIX};
 
 /// Why there are no rules to suggest.
 #[derive(Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum SuggestError {
     /// No container of a project has been logged.
     #[error(
@@ -31,7 +30,6 @@ pub enum SuggestError {
 
 /// What a project's file and its engine say of it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Deployment {
     /// The names of each service's networks; `None` without a file.
     pub services: Option<BTreeMap<String, BTreeSet<String>>>,
@@ -57,7 +55,6 @@ pub struct Deployment {
 
 /// A network that a project uses.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct DeployedNetwork {
     /// Its key in the file.
     pub key: Option<String>,
@@ -71,7 +68,6 @@ pub struct DeployedNetwork {
 
 /// The rules of a network, or of a service in one.
 #[derive(Debug, Default, Clone)]
-#[non_exhaustive]
 pub struct ExistingRules {
     /// `acl`.
     pub rules: Vec<AccessRule>,
@@ -81,7 +77,6 @@ pub struct ExistingRules {
 
 /// A Compose override file.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Suggestion {
     /// Its YAML.
     pub text: String,

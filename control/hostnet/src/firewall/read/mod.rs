@@ -13,14 +13,6 @@ use super::ruleset::Ruleset;
 pub(super) use legacy::filter_tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
-/// Reads all foreign tables, including those that cannot drop received or forwarded packets, such
-/// as `nat`.
-pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
-    let mut tables = nft::tables_matching(&mut Nftables::open()?, device, |_| true)?;
-    tables.extend(legacy::read_tables(&legacy::TABLES)?);
-    Ok(Ruleset { tables })
-}
-
 impl Ruleset {
     /// Reads all nftables tables except those that heddle names after `device`, and the tables of
     /// legacy iptables that can drop. `iptables-legacy-save` runs only for a table that exists.

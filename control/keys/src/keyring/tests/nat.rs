@@ -67,7 +67,6 @@ fn path(is_behind_nat: bool, is_peer_behind_nat: bool, is_passive: bool) -> Opti
         is_peer_behind_nat,
         is_passive,
         local_address: None,
-        answers_probes: true,
     })
 }
 

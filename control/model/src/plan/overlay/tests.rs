@@ -357,8 +357,9 @@ fn overlays_peers_and_remotes_can_be_added_at_run_time() {
     let remote = Arc::new(config::Remote::from_json(remote).unwrap());
     desired_state.add_remote(Origin::Api, Arc::clone(&remote)).unwrap();
     assert!(desired_state.add_remote(Origin::Api, remote).is_err());
-    let peer_at =
-        |address| config::Peer::from_json(json!({ "name": "d", "address": address })).unwrap();
+    let peer_at = |address| {
+        config::PeerConfig::from_json(json!({ "name": "d", "address": address })).unwrap()
+    };
     assert!(desired_state.add_peer(Origin::Api, peer_at("192.0.2.13")).is_err());
     desired_state.add_peer(Origin::Api, peer_at("192.0.2.14")).unwrap();
     let plan =

@@ -138,7 +138,7 @@ fn backend_naming_an_alias_expands_to_all_endpoints_with_that_alias() {
     let ports = ports.map(|(name, aliases)| port("web", name, &format!("aliases = {aliases}")));
     let inventory = inventory_of(&format!("{WEB_NETWORK}{}{service}", ports.concat()));
     let backends = inventory.objects().services["s"].spec.backends[2..].iter();
-    let backends: Vec<_> = backends.map(|b| (b.place.to_string(), b.weight, b.state)).collect();
+    let backends: Vec<_> = backends.map(|b| (b.target.to_string(), b.weight, b.state)).collect();
     assert_eq!(backends, [("a".into(), 2, State::Active), ("b".into(), 1, State::Down)]);
 
     let old = &inventory.objects().endpoints["c"].spec;

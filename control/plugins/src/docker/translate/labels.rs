@@ -71,7 +71,7 @@ impl Labels {
         }
         let ports = keys.remove("ports").unwrap_or_else(|| json!([]));
         let body = json!({ "name": "any", "network": "any", "mode": "dnsrr", "ports": ports });
-        let service = config::Service::from_json(body)
+        let service = config::ServiceConfig::from_json(body)
             .map_err(|problems| LabelError::Ports(base::join_errors(&problems)))?;
         Ok(Self { ports: Some(service.ports), floating, keys })
     }

@@ -13,12 +13,10 @@ use crate::docker::swarm_objects::PortConfig;
 /// that is published in ingress mode.
 ///
 /// The first listener of a target carries the connections of all its host ports, so those that are
-/// `published` already stay first. Without `is_complete`, the result suits hosts of version 0.3.0:
-/// it has no SCTP, and leaves further host ports of a target to Docker.
+/// `published` already stay first.
 pub(super) fn for_all_ports<'p>(
     ports_of: impl Fn(u8) -> &'p [PortConfig],
     published: &[u16],
-    is_complete: bool,
 ) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {
@@ -29,9 +27,6 @@ pub(super) fn for_all_ports<'p>(
             host_ports.sort_by_key(|port| {
                 published.iter().position(|old| old == port).unwrap_or(usize::MAX)
             });
-            if !is_complete {
-                host_ports.truncate(1);
-            }
             for port in host_ports.into_iter().map(Some) {
                 let published = Published { port, is_local: false, is_swarm: true, address: None };
                 listeners.push(Listener { published: Some(published), ..range(target, 1) });
@@ -40,9 +35,7 @@ pub(super) fn for_all_ports<'p>(
         }
         listeners.push(range(last_port.saturating_add(1), u16::MAX - last_port));
     }
-    if is_complete {
-        listeners.push(Listener { port: 1, protocol: SCTP, published: None, count: u16::MAX });
-    }
+    listeners.push(Listener { port: 1, protocol: SCTP, published: None, count: u16::MAX });
     listeners.retain(|listener| listener.count > 0);
     listeners
 }
@@ -136,18 +129,17 @@ mod tests {
             ("udp", "ingress", 65_535, 8),
         ]
         .map(port_config);
-        let describe = |published: &[u16], is_complete| {
+        let describe = |published: &[u16]| {
             let describe = |listener: &Listener| match listener.host_ports() {
                 Some(host_ports) => format!("{listener} at {host_ports}"),
                 None => listener.to_string(),
             };
-            let listeners = for_all_ports(|_| &ports, published, is_complete);
+            let listeners = for_all_ports(|_| &ports, published);
             listeners.iter().map(describe).collect::<Vec<_>>().join(", ")
         };
         let rest = "tcp 81 at 8081, tcp 82-65535, udp 1 at 7, udp 2-65534, udp 65535 at 8";
-        assert_eq!(describe(&[], false), format!("tcp 1-79, tcp 80 at 8080, {rest}"));
         assert_eq!(
-            describe(&[9090], true),
+            describe(&[9090]),
             format!("tcp 1-79, tcp 80 at 9090, tcp 80 at 8080, {rest}, sctp 1-65535")
         );
     }

@@ -71,10 +71,8 @@ impl SwarmObjects {
 pub(super) struct Context {
     /// The services as they are defined now.
     pub(super) definitions: Vec<Definition>,
-    /// Whether all hosts accept a published port in several networks.
+    /// Whether a published port can be in several networks, which needs a cluster.
     pub(super) has_shared_ports: bool,
-    /// Whether some host may run version 0.3.0 or earlier.
-    pub(super) has_older_hosts: bool,
     /// The IDs of the nodes whose hosts announce their own tasks as backends.
     pub(super) announcing_nodes: BTreeSet<String>,
 }
@@ -181,7 +179,7 @@ impl Translation {
             let vip = source.vip_in(index, network);
             let mut options = labels.keys.clone();
             let is_publishing = |protocol| placement.publishes(network, protocol);
-            let ports = source.listeners(index.context, &labels, is_publishing);
+            let ports = source.listeners(&labels, is_publishing);
             // The addresses belong to the networks through which the ports are published.
             if ports.iter().all(|port| port.published.is_none()) {
                 options.remove("floating");
@@ -261,20 +259,15 @@ impl<'a> Source<'a> {
 
     /// The listeners in a network. `is_publishing` says whether the published ports of a protocol
     /// go through it.
-    fn listeners(
-        &self,
-        context: &Context,
-        labels: &Labels,
-        is_publishing: impl Fn(u8) -> bool,
-    ) -> Vec<Listener> {
+    fn listeners(&self, labels: &Labels, is_publishing: impl Fn(u8) -> bool) -> Vec<Listener> {
         let ports = self.service.endpoint.ports.as_deref().unwrap_or_default();
         let mut published = self.definitions.iter().map(|definition| &definition.published[..]);
         let published = published.find(|ports| !ports.is_empty()).unwrap_or_default();
         let ports_of = |protocol| if is_publishing(protocol) { ports } else { &[] };
-        let mut all = listeners::for_all_ports(ports_of, published, !context.has_older_hosts);
+        let mut all = listeners::for_all_ports(ports_of, published);
         if let Some(listed) = &labels.ports {
             let published = listed.iter().copied().filter(|it| is_publishing(it.protocol));
-            let others = config::Service::distinct_listeners(listed)
+            let others = config::ServiceConfig::distinct_listeners(listed)
                 .filter(|listener| !is_publishing(listener.protocol))
                 .map(|listener| Listener { published: None, ..*listener });
             let of_docker = std::mem::replace(&mut all, published.chain(others).collect());

@@ -74,15 +74,6 @@ impl<'a> Placement<'a> {
             source.definition_in(*network).is_some_and(|old| !old.published.is_empty())
         };
         let mut tcp: Networks<'_> = networks.iter().copied().filter(has_ports).collect();
-        if index.context.has_older_hosts {
-            // Their managers publish all ports in the first network of the service's list.
-            let first = source.service.network_ids().find_map(|id| *index.networks.get(id)?);
-            return Self {
-                networks,
-                tcp: Networks::from_iter(first),
-                udp: Networks::from_iter(first),
-            };
-        }
         if !index.context.has_shared_ports {
             let tcp =
                 tcp.intersection(&of_new_tasks).chain(&of_new_tasks).take(1).copied().collect();

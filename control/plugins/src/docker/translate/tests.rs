@@ -78,9 +78,9 @@ impl Cluster {
         self.0.definitions.iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
-    fn spec(&mut self, service: Value, tasks: &[Value], name: &str) -> config::Service {
+    fn spec(&mut self, service: Value, tasks: &[Value], name: &str) -> config::ServiceConfig {
         let service = self.translate(service, tasks).services[name].clone().unwrap();
-        config::Service::from_json(json!(service.spec)).unwrap()
+        config::ServiceConfig::from_json(json!(service.spec)).unwrap()
     }
 }
 
@@ -136,7 +136,7 @@ fn udp_ports_follow_the_default_route_while_tcp_ports_stay() {
         service["Endpoint"]["Ports"].as_array_mut().unwrap().push(udp);
         let mut published = Vec::new();
         for service in cluster.translate(service, tasks).services.into_values().flatten() {
-            let spec = config::Service::from_json(json!(service.spec)).unwrap();
+            let spec = config::ServiceConfig::from_json(json!(service.spec)).unwrap();
             let ports = spec.ports.iter().filter(|port| port.published.is_some());
             published.extend(ports.map(|port| format!("{} {port}", spec.network)));
         }
@@ -146,13 +146,6 @@ fn udp_ports_follow_the_default_route_while_tcp_ports_stay() {
     let tasks = [running("c", 3), running("bc", 4)];
     assert_eq!(layout("bc", &tasks), "net-c tcp 80, net-c udp 53, net-b udp 53");
     assert_eq!(layout("bc", &tasks[1..]), "net-c tcp 80, net-b udp 53");
-}
-
-#[test]
-fn older_hosts_get_each_port_in_one_network() {
-    let mut cluster = Cluster(Context { has_older_hosts: true, ..Context::default() });
-    cluster.layout("bc", &[running("bc", 3)]);
-    assert_eq!(cluster.layout("c", &[running("bc", 3)]), "app net-b, docker-s1-c net-c*");
 }
 
 #[test]
@@ -178,7 +171,7 @@ fn definition_lists_only_stopping_tasks_and_those_that_no_host_announces() {
     ];
     let backends = Cluster::new().spec(service("b"), &tasks, "app").backends;
     let backends =
-        backends.iter().map(|backend| format!("{} {}", backend.place, backend.state.name()));
+        backends.iter().map(|backend| format!("{} {}", backend.target, backend.state.name()));
     assert_eq!(Vec::from_iter(backends), ["10.0.98.4 draining", "10.0.98.7 active"]);
 }
 
@@ -210,7 +203,7 @@ fn labels_set_the_keys_and_the_ports_in_every_network() {
             ["tcp 80", "udp 53"]
         );
         assert_eq!(spec.ports[0].published.and_then(|published| published.port), published);
-        assert!(spec.sharing.affinity.0.is_some());
+        assert!(spec.balancing.affinity.0.is_some());
     }
 }
 

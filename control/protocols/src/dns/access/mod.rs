@@ -31,7 +31,6 @@ pub struct DnsAccess(Arc<Mutex<Registry>>);
 
 /// A query for a name that an endpoint's rules do not allow.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct DeniedName {
     /// The endpoint's name.
     pub endpoint: String,

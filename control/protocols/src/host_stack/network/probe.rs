@@ -50,7 +50,8 @@ impl Probe {
         let to = (IpAddress::from(target.at.ip()), target.at.port());
         let from = IpListenEndpoint { addr: Some(from.ip().into()), port: from.port() };
         let (socket, transport) = if target.rule.check == Check::Udp {
-            let request = spec.options.request.as_ref().map(Payload::to_bytes).unwrap_or_default();
+            let request =
+                spec.target.rule.request.as_ref().map(Payload::to_bytes).unwrap_or_default();
             let (socket, icmp_errors) = udp_sockets(from, to, &request);
             (sockets.add(socket), Transport::Udp(sockets.add(icmp_errors)))
         } else {
@@ -87,7 +88,7 @@ impl Probe {
                 }
                 // Few UDP services reply to an empty datagram, so a timeout counts as success,
                 // unless address resolution failed and the datagram was never sent.
-                let may_be_silent = spec.options.reply.is_none() && socket.send_queue() == 0;
+                let may_be_silent = spec.target.rule.reply.is_none() && socket.send_queue() == 0;
                 return has_timed_out.then_some(if may_be_silent { Ok(()) } else { silent });
             }
         };

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use config::Check;
-use config::service::HealthOptions;
 use dataplane::time::Nanos;
 use ipnet::IpNet;
 use pipelines::drops::PUNT_LIMIT;
@@ -53,8 +52,7 @@ impl HealthWatch {
     pub(in crate::host_stack) fn into_checks(self, paths: &CheckPaths) -> ServiceChecks {
         let to_check = |(target, is_up): (Target, bool)| {
             let path = paths.get(&target.at.ip()).copied();
-            let spec =
-                CheckSpec { target, options: HealthOptions::default(), listener: None, path };
+            let spec = CheckSpec { target, listener: None, path };
             (spec, InitialState { is_up, is_provisional: false })
         };
         let checks = self.targets.into_iter().map(to_check).collect();

@@ -1,6 +1,6 @@
 //! Tests of health checks against scripted backends.
 
-use config::service::{BackendTarget, Service};
+use config::service::{BackendTarget, ServiceConfig};
 use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
 use pipelines::tables::conntrack::snat::SnatAddress;
 
@@ -25,7 +25,7 @@ fn check_target(host: u8, health: serde_json::Value) -> Target {
         backend: BackendTarget::Endpoint(format!("e{host}")),
         at: ([a, b, c, host], 80).into(),
         mac: MacAddr(CLIENT_MAC),
-        rule: Service::from_json(service).unwrap().health.unwrap(),
+        rule: ServiceConfig::from_json(service).unwrap().health.unwrap(),
     }
 }
 

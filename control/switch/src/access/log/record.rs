@@ -15,7 +15,6 @@ pub(super) const LOOKUP_PROTOCOL: &str = "dns";
 
 /// One connection at one endpoint, or a DNS query that its rules forbid.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Connection {
     /// When it began, in milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -41,7 +40,6 @@ pub struct Connection {
 #[derive(
     Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
-#[non_exhaustive]
 pub struct Relation {
     /// Whether the endpoint is the initiator.
     pub is_outgoing: bool,
@@ -68,7 +66,6 @@ pub struct Relation {
 #[derive(
     Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
-#[non_exhaustive]
 pub struct Party {
     /// What the name is.
     pub kind: PartyKind,
@@ -91,7 +88,6 @@ pub struct Party {
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PartyKind {
     /// A container or another endpoint.
     Container,
@@ -126,7 +122,6 @@ pub enum PartyKind {
 )]
 #[serde(rename_all = "kebab-case")]
 #[display(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Verdict {
     /// A rule allows it, or there are none.
     Allowed,
@@ -141,7 +136,6 @@ pub enum Verdict {
 
 /// A logged endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Attachment {
     /// The endpoint's name.
     pub endpoint: String,
@@ -153,7 +147,6 @@ pub struct Attachment {
 
 /// Selects the endpoints that have all of the given names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct EndpointFilter {
     /// A Compose project or stack.
     pub project: Option<String>,

@@ -22,7 +22,6 @@ const REVERSE_DOMAINS: [&str; 2] = [".in-addr.arpa", ".ip6.arpa"];
 #[derive(
     Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
-#[non_exhaustive]
 pub struct Remedy {
     /// A rule for the endpoint that has denied it. It goes ahead of the rule that has decided.
     pub rule: String,

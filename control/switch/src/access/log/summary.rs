@@ -11,7 +11,6 @@ use super::record::{Attachment, EndpointFilter, Relation, Verdict};
 
 /// The body of `/v1/observe/summary`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Summary {
     /// The endpoints, also those without a connection.
     pub endpoints: Vec<EndpointSummary>,
@@ -19,7 +18,6 @@ pub struct Summary {
 
 /// What one endpoint has logged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct EndpointSummary {
     /// The endpoint.
     pub at: Arc<Attachment>,
@@ -31,7 +29,6 @@ pub struct EndpointSummary {
 
 /// Similar connections of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SummaryRow {
     /// What they have in common.
     #[serde(flatten)]

@@ -139,7 +139,7 @@ fn service_answer(answers: BTreeSet<Option<bool>>, allows: bool) -> Option<bool>
 
 /// The other addresses that `members` can have when they arrive through a published port. One keeps
 /// its own only if it leaves by this network to its own host. Otherwise it has a host's or, through
-/// the proxy, its address in another network. Proxies before version 0.5.0 name no client.
+/// the proxy, its address in another network.
 fn masqueraded_addresses<'m>(
     model: &Model,
     paths: &PeerPaths,
@@ -148,7 +148,7 @@ fn masqueraded_addresses<'m>(
 ) -> Ranges {
     let has_proxy = network.spec.bridge().is_some()
         || network.spec.subnets.iter().any(|subnet| !subnet.is_v4())
-        || !paths.host_route_view().uses_host_port(model, &network.spec.name);
+        || model.host_port(&network.spec.name).is_none();
     let mut addresses = Vec::new();
     let mut includes_host = false;
     let mut multihomed = BTreeSet::new();

@@ -19,7 +19,7 @@ use super::stack::DeviceStack;
 use super::xdp_backend::receiving_stack;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
-    frames_to_receive, has_zero_copy, offload_filter, share_out, steer_esp,
+    frames_to_receive, has_zero_copy, offload_filter, share_out,
 };
 use crate::plane::frame_match::{FrameMatch, Tunnels};
 use crate::plane::handoff::Queue;
@@ -60,14 +60,6 @@ pub(in crate::plane) fn adopt_stored(
     let has_added_readers = request.saturation.is_some() && files.len() == workers;
     let count = if has_added_readers { workers } else { request.receiver_count() };
     let files_per_receiver = files.len() / count;
-    // An earlier version may have opened the ESP sockets. A hot restart leaves their steering
-    // alone, because its SAs stay with their workers.
-    if has_esp
-        && let FrameMatch::Tunnels(_, tunnels) = request.frame_match
-        && !tunnels.answers_any_address
-    {
-        steer_esp(files.get(files_per_receiver / 2)?, tunnels.address, workers);
-    }
     let receivers = (0..count).map_while(|_| take_front(&mut files, files_per_receiver));
     let queues = restore_queues(request, receivers, has_esp).filter(|_| files.is_empty())?;
     Some(OpenedBackend::from_sockets(request, queues, has_esp, why))
@@ -207,7 +199,7 @@ impl IoBackend {
 }
 
 /// Rebuilds each worker's queue from the descriptors of each receiver; `None` if one is missing.
-/// A veth has a packet socket per worker if it was saturated, and always before version 0.4.0. All
+/// A veth has a packet socket per worker if it was saturated. All
 /// of those are kept, because closing one would lose its packets.
 fn restore_queues(
     request: &OpenRequest<'_>,

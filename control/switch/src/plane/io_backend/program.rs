@@ -50,7 +50,7 @@ impl AttachedProgram {
             // heddle's own veths can keep VLAN stripping: VLAN offload is off at the container's
             // end, so tags are already in the frame.
             let offloads = (!is_own_device)
-                .then(|| DisabledOffloads::disable_vlan_stripping(settings, device, is_adopted))
+                .then(|| DisabledOffloads::disable_vlan_stripping(settings, device))
                 .transpose()?;
             let (mode, skb_reason) = attach(&mut program, link, allows_skb, !is_own_device)?;
             Ok(Self { program, mode, skb_reason, disabled_offloads: offloads, is_adopted })

@@ -6,7 +6,6 @@ use crate::plane::{Plane, Port, Ports};
 
 /// The flows that workers forward although offload is enabled.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 pub enum Unoffloaded<'a> {
     /// All flows: the tc programs are not loaded.
     All,

@@ -18,8 +18,6 @@ use crate::plane::OffloadPrograms;
 const PROMISCUOUS_MARKER: &str = "promiscuous";
 /// The marker file of a device to which the tc program for parents is attached.
 const PARENT_MARKER: &str = "parent";
-/// The marker file of an underlay device to which release 713f164 has attached tc programs.
-const UNDERLAY_MARKER: &str = "underlay";
 
 /// Attaches the tc program to a parent, and the filter to its sockets.
 pub(super) fn attach_parent(
@@ -49,19 +47,13 @@ pub(super) fn attach_parent(
     Ok(Some(device))
 }
 
-/// Undoes heddle's changes to every recorded device that is not among `parents`. From the remaining
-/// devices, it removes only the tc programs with which release 713f164 bypassed the host's IP
-/// stack.
+/// Undoes heddle's changes to every recorded device that is not among `parents`.
 pub(in crate::plane) fn release_old_parents(offload: &OffloadPrograms, parents: &[u32]) {
     let entries = fs::read_dir(offload.record_dir()).into_iter().flatten().flatten();
     let records =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));
-    for (index, record) in records {
+    for (index, record) in records.filter(|(index, _)| !parents.contains(index)) {
         let release = || {
-            if parents.contains(&index) {
-                let Ok(()) = fs::remove_dir(record.join(UNDERLAY_MARKER)) else { return Ok(()) };
-                return Netlink::open()?.remove_last_classifiers(index, offload.tc_handle());
-            }
             if record.join(PROMISCUOUS_MARKER).exists() {
                 Netlink::open()?.set_promiscuous(index, false)?;
             }
@@ -71,8 +63,6 @@ pub(in crate::plane) fn release_old_parents(offload: &OffloadPrograms, parents: 
         if let Err(error) = release() {
             tracing::debug!(%error, "cannot remove the offload program of a host device");
         }
-        if !parents.contains(&index) {
-            let _ = fs::remove_dir_all(record);
-        }
+        let _ = fs::remove_dir_all(record);
     }
 }

@@ -9,7 +9,6 @@ use dataplane::flows::{DeviceId, Hook};
 use dataplane::port::tap::device as tap_device;
 use netdev::netlink::Netlink;
 use pipelines::offload;
-use pipelines::tables::Tables;
 
 use super::{AttachError, DEVICE_GONE, OffloadContext, attach_to_veth, parent, vxlan};
 use crate::plane::host_device::HostDevice;
@@ -87,18 +86,6 @@ pub(super) fn attach(
     let generation = context.tables.port(id).generation;
     let is_open = !needs_workers(port);
     Some(offload::Device { port: id, generation, id: device, is_open, counters })
-}
-
-/// A veth as an earlier process has attached it.
-pub(super) fn inherited_veth(tables: &Tables, port: &Port) -> Option<offload::Device> {
-    let Device::Driven { link, .. } = &port.device else { return None };
-    (tc_hook(port)? == Hook::Veth).then(|| offload::Device {
-        port: port.id(),
-        generation: tables.port(port.id()).generation,
-        id: DeviceId::private(link.index),
-        is_open: false,
-        counters: Arc::default(),
-    })
 }
 
 /// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or it is a

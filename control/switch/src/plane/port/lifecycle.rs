@@ -100,8 +100,8 @@ impl Port {
         owner: PortOwner,
         spec: PortSpec,
     ) -> Result<(), WorkerError> {
-        self.set_owner(owner);
-        if self.limits.update(&self.object) && self.open_generation().is_some() {
+        self.owner = owner;
+        if self.limits.update(&self.owner) && self.open_generation().is_some() {
             let result = PortQueues::new(plane, self).add_limiters();
             self.close_on_error(plane, result)?;
         }

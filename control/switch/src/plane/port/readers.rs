@@ -88,7 +88,7 @@ impl Port {
     }
 
     fn needs_readers(&self, model: &Model, now: Nanos) -> bool {
-        let PortOwner::Endpoint(endpoint) = &self.object else { return false };
+        let PortOwner::Endpoint(endpoint) = &self.owner else { return false };
         let network = || model.networks.get(&endpoint.spec.network);
         is_within(self.readers.saturation.last(), SIGNAL_INTERVAL, now)
             && self.can_change_readers(now)

@@ -78,8 +78,7 @@ impl Sites {
     pub(super) fn reconcile(&mut self, is_urgent: bool, context: &Context<'_>) {
         let now = Instant::now();
         let is_due = is_urgent || self.next_check.is_none_or(|due| now >= due);
-        // A hot restart can still fail, and an old process of a released version would never remove
-        // the filter.
+        // A hot restart can still fail, and the old process may not know of the filter.
         if !is_due || !self.has_plan || context.plane.is_taking_over() {
             return;
         }

@@ -96,7 +96,6 @@ pub enum Action {
 
 /// The packet field that a rule looks up in a [`Set`](super::Set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Key {
     /// The name of the input device.
     Input,
@@ -115,7 +114,6 @@ pub enum Key {
 
 /// A 32-bit mark, whose bits a rule can test and set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mark {
     /// The packet's mark, which policy rules can match.
     Packet,

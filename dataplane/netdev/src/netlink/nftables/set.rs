@@ -10,7 +10,6 @@ use super::rule::padded_name;
 
 /// The contents of a set or map of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Set {
     /// Port ranges, which may overlap.
     Ports(Vec<RangeInclusive<u16>>),

@@ -12,7 +12,7 @@ pub(crate) fn generator_counts(guest: &Guest) {
     start_cards(guest);
     let bench = Bench {
         shell: &|script| guest.host().run(script),
-        command: "heddle perf gen --to eth0 --from eth1".to_owned(),
+        command: "heddle gen --to eth0 --from eth1".to_owned(),
         directory: "/tmp/heddle".to_owned(),
         rate: 1_000,
         device: &Netns::current().unwrap(),
