@@ -2,7 +2,7 @@
 # What the .deb and the .rpm do when they are installed and removed. Each of their scripts contains a copy of this file.
 # rpmbuild would expand a percent sign.
 
-# Docker Engine panics at its start if a plugin mounts a missing directory. The plugins of versions before 0.5.0 mount this one.
+# Docker Engine panics at its start if a plugin mounts a missing directory. An installed plugin may mount this one.
 plugin_state=/var/lib/heddle/swarm
 # The groups for full and for read-only API access.
 groups="heddle heddle-view"
@@ -45,7 +45,7 @@ upgrade_daemon() {
 }
 
 advise_on_errors() {
-    echo "heddle: correct $config. Until then, a start closes what has an invalid rule or lacks its 'vni', and 'heddle status' names it" >&2
+    echo "heddle: correct $config. Until then, a start closes what is invalid, and 'heddle status' names it" >&2
 }
 
 # The files of `heddle setup` would hide the package's. This removes those in its record, and upgrades a running daemon.

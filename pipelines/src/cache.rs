@@ -53,7 +53,7 @@ pub(crate) fn should_use_cache(state: &mut WorkerState, from: &Origin<'_>, packe
 fn has_cacheable_role(from: &Origin<'_>) -> bool {
     match from.port.role {
         Role::Endpoint(_) | Role::Tunnel(_) => true,
-        Role::Trunk(_) => !from.port.bars.has(Features::GUEST) && from.services.is_some(),
+        Role::Trunk(_) => !from.port.features.has(Features::GUEST) && from.services.is_some(),
         _ => false,
     }
 }

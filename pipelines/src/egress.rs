@@ -11,7 +11,8 @@ use dataplane::wire::{ethernet, tcp, udp};
 use crate::drops;
 use crate::mtu_probe;
 use crate::packet::headers::layer4;
-use crate::tables::{Features, Port, Role, Tables};
+use crate::tables::SegmentFlags;
+use crate::tables::{Port, Role, Tables};
 
 /// Drops a frame if its egress port has left the segment, so that a reused port number cannot leak
 /// it into another network.
@@ -46,7 +47,8 @@ pub(crate) fn fit_or_fragment(
 pub(crate) fn fragmented_mtu(tables: &Tables, egress: Egress) -> Option<Mtu> {
     let network = tables.port(tables.segment(egress.segment)?.host.as_ref()?.port);
     let is_tunnel = matches!(tables.port(egress.port).role, Role::Tunnel(_));
-    (is_tunnel && network.bars.has(Features::FRAGMENTS)).then_some(network.mtu)
+    (is_tunnel && tables.segment_has(egress.segment, SegmentFlags::FRAGMENTS))
+        .then_some(network.mtu)
 }
 
 /// Whether a packet, or each of its GSO segments, fits the port's MTU in this segment.

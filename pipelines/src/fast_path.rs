@@ -120,7 +120,7 @@ fn parse_leading(
             parse(state, from, filter, packets, frames, |packet| Some(packet.data()))
         }
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
-            if was_sealed || !from.sealed =>
+            if was_sealed || !from.encrypted =>
         {
             // A separate loop is compiled for each IP version, so that the header offsets are
             // constants.
@@ -232,8 +232,8 @@ fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[F
             fdb.prefetch(frame.destination);
         }
     }
-    if tables.stations.len() > MAX_MACS_IN_CPU_CACHE {
-        frames.iter().for_each(|frame| tables.stations.prefetch(frame.destination));
+    if tables.static_macs.len() > MAX_MACS_IN_CPU_CACHE {
+        frames.iter().for_each(|frame| tables.static_macs.prefetch(frame.destination));
     }
 }
 
@@ -298,7 +298,7 @@ fn push_verdicts(
             let new_location = Location::lookup(tables, fdb, now, ageing, destination)?;
             if new_location != location {
                 let (port, to) = new_location.port(tables, from.segment)?;
-                if port == from.id || from.port.bars.share_group(to.bars) {
+                if port == from.id || from.port.isolation.share_group(to.isolation) {
                     return None;
                 }
                 location = new_location;

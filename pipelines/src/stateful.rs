@@ -62,18 +62,18 @@ const NOT_FORWARDING: Features = Features::STANDBY.or(Features::BLOCKED);
 /// from trunks, or from host ports, which take neither the fast path nor the cache.
 const INTERCEPT_STAGE: Stage = Stage {
     prefilter: |_, from| {
-        if !from.port.bars.has(guest::SENDERS.or(NOT_FORWARDING))
+        if !from.port.features.has(guest::SENDERS.or(NOT_FORWARDING))
             && !matches!(from.port.role, Role::Trunk(_))
         {
             Selection::None
-        } else if from.port.bars.has(NOT_FORWARDING) {
+        } else if from.port.features.has(NOT_FORWARDING) {
             Selection::All
         } else {
             Selection::Dhcp
         }
     },
     inspects_packet: |_, from, flow| {
-        from.port.bars.has(NOT_FORWARDING)
+        from.port.features.has(NOT_FORWARDING)
             || flow.protocol == protocol::UDP && dhcp::PORTS.contains(&flow.tuple.destination.port)
     },
     inspects_pair: |_, tables, pair| pair.protocol == protocol::UDP && pair.has_guest(tables),
@@ -87,23 +87,24 @@ const INTERCEPT_STAGE: Stage = Stage {
 /// packets for heddle's reserved ports at the gateway's and the peers' addresses, and packets that
 /// need SNAT towards the kernel.
 const HOST_STAGE: Stage = Stage {
-    prefilter: |_, from| Selection::all_if(from.port.bars.is_host_port()),
+    prefilter: |_, from| Selection::all_if(from.port.isolation.is_host_port()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let is_gateway =
             |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
         let [source, destination] = addresses;
-        let is_host = |id| tables.port(id).bars.is_host_port();
+        let is_host = |id| tables.port(id).isolation.is_host_port();
         is_host(from) && is_gateway(source)
             || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
-            || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
+            || tables.shared_link.as_ref().is_some_and(|shared_link| shared_link.port == to)
     },
     prevents_service_flows: |_, tables, pair| {
-        let is_kernel_link = |port| tables.exit.as_ref().is_some_and(|exit| exit.port == port);
+        let is_kernel_link =
+            |port| tables.shared_link.as_ref().is_some_and(|shared_link| shared_link.port == port);
         pair.ports
             .into_iter()
-            .any(|port| tables.port(port).bars.is_host_port() || is_kernel_link(port))
+            .any(|port| tables.port(port).isolation.is_host_port() || is_kernel_link(port))
     },
     is_cacheable: false,
     is_in_fast_path: |_, _| false,
@@ -149,7 +150,8 @@ const NAT_STAGE: Stage = Stage {
         }
         let Ends { source, destination: client } = tuple;
         let from_backend = Target::FromBackend(source);
-        let reply_lookup = Lookup { segment: from.segment, protocol, client, way: from_backend };
+        let reply_lookup =
+            Lookup { segment: from.segment, protocol, client, direction: from_backend };
         [source, client]
             .into_iter()
             .any(|socket| services.has_backend(Listener { protocol, socket }))
@@ -188,7 +190,7 @@ const RETURN_PATH_STAGE: Stage = Stage {
         let is_to_client = connections.has_return_path_to_ephemeral_port(addresses[1], state.tick);
         // Only a host's kernel sends requests that need a return path, and replies to them never
         // come from the local kernel.
-        let is_from_host = from.bars.is_host_port();
+        let is_from_host = from.isolation.is_host_port();
         is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
             || is_to_client && !is_from_host
             || addresses.iter().any(|address| connections.is_translated(*address, state.tick))
@@ -314,7 +316,7 @@ pub(crate) fn required_ephemeral_port(
     &AddressPair { ports: [from, _], addresses: [_, destination], .. }: &AddressPair,
 ) -> EphemeralPort {
     if !state.connections.has_return_path(destination, state.tick)
-        || tables.port(from).bars.is_host_port()
+        || tables.port(from).isolation.is_host_port()
     {
         EphemeralPort::NotRequired
     } else if state.connections.has_ephemeral_return_path(destination, state.tick) {
@@ -347,7 +349,7 @@ pub(crate) fn prevents_service_flows(
 
 impl AddressPair {
     fn has_guest(&self, tables: &Tables) -> bool {
-        self.ports.iter().any(|port| tables.port(*port).bars.has(Features::GUEST))
+        self.ports.iter().any(|port| tables.port(*port).features.has(Features::GUEST))
     }
 
     fn has_policy(&self, tables: &Tables) -> bool {

@@ -483,7 +483,7 @@ impl Pipeline for Switch {
             return is_last
                 .then(|| bridge::guest::discovery_copy(&self.state, tables, segment, packet))?;
         };
-        bridge::reaches_or_relays(tables, segment, port, packet).then_some(Egress { port, segment })
+        bridge::reaches(tables, segment, port, packet).then_some(Egress { port, segment })
     }
 
     fn offline<R>(&mut self, wait: impl FnOnce() -> R) -> R {

@@ -142,6 +142,9 @@ impl Plan {
         Self::new().network("web", settings).port("a", "").port("b", "")
     }
 
+    /// The keys that name the first network's gateways, as a network with a LAN port must.
+    pub const GATEWAYS: &str = "gateway = '10.200.1.1'\ngateway6 = 'fd00:200:1::1'";
+
     /// Sets the lines of the `[host]` table.
     pub fn host(self, settings: &str) -> Self {
         Self { host_settings: settings.to_owned(), ..self }

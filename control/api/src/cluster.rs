@@ -234,7 +234,7 @@ impl Api {
             return Err(ApiResponse::bad_request("expected `managers_only` or `floating`"));
         }
         for change in changes {
-            self.grant_or_error(change.to_request()).await?;
+            self.grant_or_error(change.into_request()).await?;
         }
         // The change is committed, so a timeout is not an error.
         wait_while(MEMBERSHIP_TIMEOUT, || self.cluster_settings().is_ok_and(|old| old != settings))

@@ -123,7 +123,7 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
         .collect()
 }
 
-/// What a start from the state of a much earlier version leaves for the user to do.
+/// What a start from migrated state leaves for the user to do.
 fn upgrade_checks(daemon: &Daemon) -> impl Iterator<Item = Check> {
     let networks = daemon.switch().inventory.objects().networks.values();
     let closed = networks.filter(|network| network.is_closed).map(|network| {

@@ -142,7 +142,7 @@ impl Api {
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let revision = self.daemon.borrow().catalog_revision(kind, name);
             let Some(change) = compute(revision).await? else { return Ok(false) };
-            self.daemon.borrow().authorize(&change.to_request())?;
+            self.daemon.borrow().authorize(&change.clone().into_request())?;
             if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
                 return Ok(true);
             }
@@ -156,7 +156,7 @@ impl Api {
     async fn transfer_to_cluster(&self, kind: Kind, name: &str) -> Result<(), ApiResponse> {
         let change = (kind == Kind::Service).then(|| self.daemon.borrow().service_handover(name));
         let Some(change) = change.flatten() else { return Ok(()) };
-        let permission = self.daemon.borrow().authorize(&change.to_request());
+        let permission = self.daemon.borrow().authorize(&change.clone().into_request());
         if let Err(Denial::SwarmPort(_)) = permission {
             tracing::warn!(
                 name,
@@ -186,7 +186,7 @@ impl Api {
         name: &str,
         revision: Option<u64>,
     ) -> Result<bool, GrantError> {
-        let is_applied = match self.request_grant(change.to_request()).await {
+        let is_applied = match self.request_grant(change.clone().into_request()).await {
             Ok(_) => true,
             Err(GrantError::Refused(AllocError::NotHeld)) => false,
             Err(error) => return Err(error),

@@ -151,9 +151,9 @@ impl Selection {
 }
 
 fn endpoint_filter(query: Option<&str>) -> EndpointFilter {
-    let mut filter = EndpointFilter::default();
-    filter.project = query::param(query, "project");
-    filter.name = query::param(query, "name");
-    filter.network = query::param(query, "network");
-    filter
+    EndpointFilter {
+        project: query::param(query, "project"),
+        name: query::param(query, "name"),
+        network: query::param(query, "network"),
+    }
 }

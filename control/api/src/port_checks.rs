@@ -47,7 +47,7 @@ fn parent_with_mac<'s>(switch: &'s Switch, endpoint: &Endpoint) -> Option<&'s st
     let model = switch.inventory.objects();
     let parent = model.networks.get(&endpoint.spec.network)?.spec.parent.as_ref()?;
     let uplink = model.uplinks.get(&parent.device)?;
-    let Device::Driven { link, .. } = &switch.ports.port(uplink.id)?.device else { return None };
+    let Device::Socket { link, .. } = &switch.ports.port(uplink.id)?.device else { return None };
     (link.mac == endpoint.mac && parent.kind == ParentKind::Macvlan).then_some(&uplink.device)
 }
 
@@ -118,13 +118,15 @@ fn check_endpoint(check: Check, endpoint: &Endpoint, port: &Port) -> Option<Chec
         Device::Waiting { reason, .. } => {
             Some(check.fail(reason, format!("correct its device or its settings, or {removal}")))
         }
-        Device::Driven { link, .. } if is_in_other_netns && !link.up => {
+        Device::Socket { link, .. } if is_in_other_netns && !link.up => {
             Some(check.fail(format!("`{}` is down", link.name), "set it up in its namespace"))
         }
-        Device::Driven { link, .. } if is_in_other_netns && !link.carrier => Some(
+        Device::Socket { link, .. } if is_in_other_netns && !link.carrier => Some(
             check.fail(format!("`{}` has no carrier", link.name), "check the link's other end"),
         ),
-        _ => Some(check.fail(port.narrow.as_ref()?, "raise its MTU, or lower the network's `mtu`")),
+        _ => Some(
+            check.fail(port.mtu_mismatch.as_ref()?, "raise its MTU, or lower the network's `mtu`"),
+        ),
     }
 }
 

@@ -158,6 +158,7 @@ impl From<Error> for ApiResponse {
             | Error::OwnedByFile { .. }
             | Error::OwnedByCluster(_)
             | Error::SharedNetwork(_)
+            | Error::Unshareable { .. }
             | Error::OwnedByHost { .. }
             | Error::Renamed { .. }
             | Error::InUse { .. }

@@ -202,6 +202,14 @@ impl Status {
         checks.extend(port_checks::endpoints(daemon.switch()));
         checks.extend(lan_checks::address_conflicts(daemon.switch().inventory.objects()));
         checks.extend(lan_checks::services(daemon));
+        checks.extend(daemon.switch().unchecked_backends().into_iter().map(|(service, peer)| {
+            let cause = format!(
+                "its backends on {peer} count as up, since that host reports no health check"
+            );
+            let fix =
+                "run a current heddle with the same service there, or give them `check = false`";
+            Check::new("service", service).warn(cause, fix)
+        }));
         checks.extend(lan_checks::unrouted_lans(daemon.switch()));
         checks.extend(lan_checks::full_table(daemon.switch()));
         checks.extend(dhcp_checks::all(daemon));
@@ -230,7 +238,7 @@ fn skipped_objects(daemon: &Daemon) -> impl Iterator<Item = Check> {
     daemon.skipped_objects().iter().filter_map(|skipped| {
         let (name, cause) = match skipped {
             Skipped::Clash { name, problem } => (&**name, problem.to_string()),
-            Skipped::Unplaced { object, reason } => (object.name(), reason.clone()),
+            Skipped::Unallocated { object, reason } => (object.name(), reason.clone()),
             _ => return None,
         };
         Some(Check::new("skipped", name).fail(cause, "correct or remove it, or the other object"))

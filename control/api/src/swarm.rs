@@ -145,7 +145,7 @@ impl Api {
             }
             (&Method::PUT, Some("nodes")) => {
                 let Binding { host, node } = body::parse(body)?;
-                let request = CatalogChange::BindNode { host, node }.to_request();
+                let request = CatalogChange::BindNode { host, node }.into_request();
                 let refusal = || {
                     ApiResponse::conflict(
                         "only a manager can bind a member of the cluster to a node",
@@ -160,7 +160,8 @@ impl Api {
             (&Method::PUT, Some("drained")) => {
                 let Drained { nodes } = body::parse(body)?;
                 if !self.daemon.borrow().floating_settings().ranges.is_empty() {
-                    self.grant_or_error(CatalogChange::SetDrainedNodes(nodes).to_request()).await?;
+                    self.grant_or_error(CatalogChange::SetDrainedNodes(nodes).into_request())
+                        .await?;
                 }
             }
             (&Method::PUT, Some("leaving")) => {
@@ -199,7 +200,7 @@ impl Api {
                 response.complete = false;
                 break;
             }
-            let request = change.to_request();
+            let request = change.into_request();
             if let Err(denial) = self.daemon.borrow().authorize(&request) {
                 response.errors.insert(name, denial.to_string());
                 continue;

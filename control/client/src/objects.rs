@@ -339,6 +339,8 @@ pub enum BackendSpec {
         /// `active` or `draining`.
         state: &'static str,
     },
+    /// A backend with any keys.
+    Keys(serde_json::Value),
 }
 
 /// A service.

@@ -88,14 +88,14 @@ pub fn serve(script: &str) {
         if let Ok(op) = serde_json::from_str::<AllocRequest>(line) {
             let host = HostId(serial % HOST_COUNT + 1);
             let session = Session { generation: serial, start: BOOT_EPOCH };
-            let request = Request { host, session, serial, asks: vec![op] };
+            let request = Request { host, session, serial, requests: vec![op] };
             let serve =
                 if host == HostId(1) { RaftOperation::Serve } else { RaftOperation::ServeWorker };
-            let reply = state.apply(Command { time, wish: serve(request) });
+            let reply = state.apply(Command { time, operation: serve(request) });
             assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
         }
         if let Ok(change) = serde_json::from_str(line) {
-            state.apply(Command { time, wish: RaftOperation::Change(change) });
+            state.apply(Command { time, operation: RaftOperation::Change(change) });
         }
         if let Ok(SyncResponse { sets, .. }) = serde_json::from_str(line) {
             let is_accepted = |set| matches!(replica.apply_delta(set), Ok(true));

@@ -39,6 +39,7 @@ mod rpc;
 #[cfg(test)]
 mod simulation;
 pub mod state;
+mod stored;
 #[cfg(test)]
 mod sync_simulation;
 #[cfg(test)]

@@ -24,6 +24,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::cow_map::Map;
+use config::service::BackendTarget;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -67,8 +68,27 @@ pub struct FailingBackend {
     pub vni: u32,
     /// The service's name.
     pub service: String,
-    /// The backend, as its service names it: an endpoint or an address.
+    /// The backend, as its service names it: an endpoint or an address. With `#` and a port after
+    /// it, only that listener fails. Protocol 5 takes that for the name of no backend.
     pub backend: String,
+}
+
+impl FailingBackend {
+    /// The record of a backend that fails as a whole, or at the listener that begins at `port`.
+    pub fn new(vni: u32, service: &str, backend: &BackendTarget, port: Option<u16>) -> Self {
+        let backend = port.map_or_else(|| backend.to_string(), |port| format!("{backend}#{port}"));
+        Self { vni, service: service.to_owned(), backend }
+    }
+
+    /// The backend and the port.
+    pub fn target(&self) -> (BackendTarget, Option<u16>) {
+        let split =
+            self.backend.split_once('#').and_then(|(name, port)| Some((name, port.parse().ok()?)));
+        (
+            BackendTarget::named(split.map_or(&self.backend, |(name, _)| name)),
+            split.map(|(_, port)| port),
+        )
+    }
 }
 
 /// A key-value record of plugin data that an API client has stored on a host, for replication to

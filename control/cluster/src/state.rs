@@ -38,7 +38,8 @@ pub struct Command {
     /// The leader's Unix time.
     pub time: Duration,
     /// The operation to apply.
-    pub wish: RaftOperation,
+    #[serde(rename = "wish")]
+    pub operation: RaftOperation,
 }
 
 /// The payload of a Raft log entry.
@@ -52,13 +53,15 @@ pub enum RaftOperation {
     /// Changes the membership or the cluster's settings.
     Change(Change),
     /// Takes the next step of the gossip key rotation, if one is due.
-    Turn {
+    #[serde(rename = "Turn")]
+    RotateGossipKey {
         /// The secret of the new key, if this step adds one: 256 bits in hex.
         secret: SecretString,
         /// Whether a new key is requested ahead of schedule.
-        is_wished: bool,
+        #[serde(rename = "is_wished")]
+        is_forced: bool,
     },
-    /// A forced [`Self::Turn`] under a new name, so that tests have a command which the previous
+    /// A forced [`Self::RotateGossipKey`] under a new name, so that tests have a command which the previous
     /// version lacks.
     #[cfg(feature = "next")]
     Renew(SecretString),
@@ -74,7 +77,8 @@ pub struct Request {
     /// The request's sequence number within the session.
     pub serial: u64,
     /// The operations, in order.
-    pub asks: Vec<AllocRequest>,
+    #[serde(rename = "asks")]
+    pub requests: Vec<AllocRequest>,
 }
 
 /// Identifies one run of a host's allocation client.
@@ -151,9 +155,9 @@ impl Request {
     /// The request by which the leader associates a newly joined host with the Docker swarm node
     /// named in its join token.
     pub(crate) fn bind_swarm_node(host: HostId, node: SwarmObject) -> Self {
-        let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
+        let requests = vec![CatalogChange::BindNode { host, node }.into_request()];
         let session = Session { generation: 0, start: 0 };
-        Self { host: LEADER_PSEUDO_ID, session, serial: 0, asks }
+        Self { host: LEADER_PSEUDO_ID, session, serial: 0, requests }
     }
 
     /// How many operations from the start of `ops` fit into one request. A request may hold only
@@ -169,14 +173,14 @@ impl Request {
 
     /// Whether the request is within the limits for a log entry.
     pub(crate) fn is_bounded(&self) -> bool {
-        Self::batch_length(self.asks.iter()) == self.asks.len()
-            && self.asks.iter().all(AllocRequest::is_bounded)
+        Self::batch_length(self.requests.iter()) == self.requests.len()
+            && self.requests.iter().all(AllocRequest::is_bounded)
     }
 }
 
 impl State {
     /// Applies a committed command.
-    pub fn apply(&mut self, Command { time, wish: operation }: Command) -> Reply {
+    pub fn apply(&mut self, Command { time, operation }: Command) -> Reply {
         let now = self.clock.advance(time);
         self.roster.record_version(version::required_version(&operation));
         match operation {
@@ -186,11 +190,12 @@ impl State {
             }
             RaftOperation::Change(change) => Reply::Changed(self.apply_change(change)),
             #[cfg(feature = "next")]
-            RaftOperation::Renew(secret) => {
-                self.apply(Command { time, wish: RaftOperation::Turn { secret, is_wished: true } })
-            }
-            RaftOperation::Turn { secret, is_wished } => {
-                if is_wished {
+            RaftOperation::Renew(secret) => self.apply(Command {
+                time,
+                operation: RaftOperation::RotateGossipKey { secret, is_forced: true },
+            }),
+            RaftOperation::RotateGossipKey { secret, is_forced } => {
+                if is_forced {
                     self.keyring.request_rotation();
                 }
                 self.revision += u64::from(self.keyring.rotate(secret, now));
@@ -256,13 +261,16 @@ impl State {
         request: Request,
         allocate: fn(&mut Self, HostId, AllocRequest, &[IpAddr]) -> AllocResult,
     ) -> Reply {
-        let Request { host, session, serial, asks } = request;
+        let Request { host, session, serial, requests } = request;
         if host == LEADER_PSEUDO_ID
-            && let Some(binding @ CatalogChange::BindNode { .. }) =
-                asks.first().and_then(CatalogChange::from_request)
+            && let Some(AllocRequest::Catalog(binding @ CatalogChange::BindNode { .. })) =
+                requests.first()
         {
             self.revision += 1;
-            return Reply::Done { serial, answers: vec![self.change_catalog(host, binding)] };
+            return Reply::Done {
+                serial,
+                answers: vec![self.change_catalog(host, binding.clone())],
+            };
         }
         if let Some(last) = self.last_replies.get(&host) {
             let generation = last.session.generation;
@@ -281,21 +289,19 @@ impl State {
         // A request may arrive after its host's removal. It gets no grants, because nothing would
         // release them.
         if self.roster.was_dismissed(host) {
-            return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); asks.len()] };
+            return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); requests.len()] };
         }
-        self.revision += u64::from(asks.iter().any(changes_view));
+        self.revision += u64::from(requests.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
         let apply_op = |op| allocate(self, host, op, &underlay);
-        let answers: Vec<_> = asks.into_iter().map(apply_op).collect();
+        let answers: Vec<_> = requests.into_iter().map(apply_op).collect();
         self.last_replies.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
     }
 
     fn allocate(&mut self, host: HostId, op: AllocRequest, underlay: &[IpAddr]) -> AllocResult {
-        if let Some(change) = CatalogChange::from_request(&op) {
-            return self.change_catalog(host, change);
-        }
         match &op {
+            AllocRequest::Catalog(change) => self.change_catalog(host, change.clone()),
             AllocRequest::Attend { networks } => {
                 self.presence.attend(host, networks.clone());
                 Ok(Grant::Done)
@@ -327,13 +333,16 @@ impl State {
 }
 
 fn changes_view(op: &AllocRequest) -> bool {
-    use AllocRequest::{CreateNetwork, Publish, RemoveNetwork, Unpublish};
-    if let Some(CatalogChange::SplitBlocks(_) | CatalogChange::ReturnSpares { .. }) =
-        CatalogChange::from_request(op)
-    {
-        return false;
+    use AllocRequest::{Catalog, CreateNetwork, Publish, RemoveNetwork, Unpublish};
+    match op {
+        Catalog(CatalogChange::SplitBlocks(_) | CatalogChange::ReturnSpares { .. }) => false,
+        Catalog(_)
+        | CreateNetwork { .. }
+        | RemoveNetwork { .. }
+        | Publish { .. }
+        | Unpublish { .. } => true,
+        _ => false,
     }
-    matches!(op, CreateNetwork { .. } | RemoveNetwork { .. } | Publish { .. } | Unpublish { .. })
 }
 
 impl Clock {
@@ -355,8 +364,8 @@ mod tests {
     fn request((generation, start): (u64, u64), serial: u64) -> Command {
         let op = testing::publish(None, "web", "");
         let (host, session) = (HostId(1), Session { generation, start });
-        let operation = RaftOperation::Serve(Request { host, session, serial, asks: vec![op] });
-        Command { time: Duration::from_secs(7), wish: operation }
+        let operation = RaftOperation::Serve(Request { host, session, serial, requests: vec![op] });
+        Command { time: Duration::from_secs(7), operation }
     }
 
     #[test]
@@ -404,9 +413,11 @@ mod tests {
         let rotate = |state: &mut State, minutes: u64| {
             let time = Duration::from_secs(60 * minutes);
             let (old_revision, is_due) = (state.revision(), state.is_key_rotation_due(time));
-            let operation =
-                RaftOperation::Turn { secret: SecretString::random::<32>(), is_wished: false };
-            assert_eq!(state.apply(Command { time, wish: operation }), Reply::Nothing);
+            let operation = RaftOperation::RotateGossipKey {
+                secret: SecretString::random::<32>(),
+                is_forced: false,
+            };
+            assert_eq!(state.apply(Command { time, operation }), Reply::Nothing);
             assert_eq!(state.revision() > old_revision, is_due);
             is_due
         };

@@ -48,7 +48,7 @@ pub(crate) fn publish(port: Option<u16>, service: &str, network: &str) -> AllocR
 }
 
 pub(crate) fn apply(state: &mut State, operation: RaftOperation) -> Reply {
-    state.apply(Command { time: Duration::from_secs(7), wish: operation })
+    state.apply(Command { time: Duration::from_secs(7), operation })
 }
 
 /// A self-signed certificate for a new P-256 key.
@@ -60,7 +60,7 @@ pub(crate) fn identity_cert() -> CertificateDer<'static> {
 /// A Raft command with a single allocation request, in the host's first session.
 pub(crate) fn alloc_command(host: HostId, serial: u64, op: AllocRequest) -> RaftOperation {
     let session = Session { generation: 1, start: 0 };
-    RaftOperation::Serve(Request { host, session, serial, asks: vec![op] })
+    RaftOperation::Serve(Request { host, session, serial, requests: vec![op] })
 }
 
 /// The record of an endpoint, with an IP and a MAC address derived from `number`.

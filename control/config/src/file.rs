@@ -2,6 +2,7 @@
 //! [`Configuration`].
 
 mod flaws;
+mod lan_gateways;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Read};
@@ -12,11 +13,13 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::DeTable;
 
+use self::lan_gateways::UnnamedGateway;
 use crate::document::report::{Kind, MAX_PROBLEMS, Problem, Report};
 use crate::document::{Fields, Key, Node, Path, Table, Value, keys, table, tables};
 use crate::host::cluster::{CLUSTER, Cluster};
 use crate::host::outside::{OUTSIDE_TABLE, Outside};
 use crate::host::{HOST, HostConfig};
+use crate::stored::{self, Retired};
 use crate::underlay::encryption::{ENCRYPTION, Encryption};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
@@ -75,11 +78,13 @@ pub struct FlawedFile {
 
 /// The keys that the file has, even if their values are the defaults. They take no part in a
 /// comparison of configurations.
-#[derive(Debug, Clone, Default, Eq)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct WrittenKeys {
-    host: BTreeSet<String>,
+    pub(crate) host: BTreeSet<String>,
     /// By the network's name.
     networks: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) retired: Retired,
+    pub(crate) unnamed_gateways: Vec<UnnamedGateway>,
 }
 
 keys! {
@@ -134,7 +139,7 @@ impl Configuration {
     pub fn load_host(path: &FilePath) -> Result<HostConfig, Report> {
         let name = path.display().to_string();
         let text = load_text(path, &name)?;
-        let root = parse_document(&text, &name)?;
+        let (root, _) = parse_document(&text, &name)?;
         let mut problems = Vec::new();
         let read = |fields: &mut Fields<'_>| fields.table(RootKeys::host, HostConfig::read);
         let host = Fields::read(&root, Path::default(), &ROOT, &mut problems, read);
@@ -151,25 +156,22 @@ impl Configuration {
 
     /// Like [`Self::parse`], but a text whose only errors are [flaws](crate::flaw) is accepted.
     pub fn parse_with_flaws(text: &str, file_name: &str) -> Result<FlawedFile, Report> {
-        let root = parse_document(text, file_name)?;
+        let (root, retired) = parse_document(text, file_name)?;
         let report = |problems| locate_problems(&root, text, file_name, problems);
         let mut problems = Vec::new();
-        let config = read_config(&root, &mut problems);
+        let mut config = read_config(&root, &mut problems);
         if !problems.is_empty() {
             return Err(report(problems));
         }
+        let unnamed_gateways = lan_gateways::remove_unnamed(&mut config, &root);
+        config.written_keys = WrittenKeys { retired, unnamed_gateways, ..WrittenKeys::of(&root) };
         let flaws = Some(flaws::find(&config, &root)).filter(|flaws| !flaws.is_empty()).map(report);
-        Ok(FlawedFile { config: Self { written_keys: WrittenKeys::of(&root), ..config }, flaws })
+        Ok(FlawedFile { config, flaws })
     }
 
     /// Whether the table of a network has `key`, even if its value is the default.
     pub fn network_has_key(&self, network: &str, key: &str) -> bool {
         self.written_keys.networks.get(network).is_some_and(|keys| keys.contains(key))
-    }
-
-    /// What the newest value of `host.defaults` would change in this file, as commented lines of `[host]`.
-    pub fn changes_of_newest_defaults(&self) -> Vec<String> {
-        crate::host::defaults::changes_of_newest(self, |key| self.written_keys.host.contains(key))
     }
 }
 
@@ -186,9 +188,12 @@ impl WrittenKeys {
         Self {
             host: root.get("host").map(keys_of).unwrap_or_default(),
             networks: networks.map(|table| (name_of(table).to_owned(), keys_of(table))).collect(),
+            ..Self::default()
         }
     }
 }
+
+impl Eq for WrittenKeys {}
 
 impl PartialEq for WrittenKeys {
     fn eq(&self, _: &Self) -> bool {
@@ -204,16 +209,18 @@ fn load_text(path: &FilePath, file_name: &str) -> Result<String, Report> {
     })
 }
 
-fn parse_document(text: &str, file_name: &str) -> Result<Node, Report> {
+fn parse_document(text: &str, file_name: &str) -> Result<(Node, Retired), Report> {
     if text.len() > MAX_FILE_BYTES {
         let found = format!("{} bytes", text.len());
         let expected = "at most 16 MiB";
         return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
     }
-    parse_toml(text).map(Node::from_toml).map_err(|errors| {
+    let mut root = parse_toml(text).map(Node::from_toml).map_err(|errors| {
         let problems = errors.iter().take(MAX_PROBLEMS).map(syntax_problem);
         Report::at(file_name, text, problems.collect())
-    })
+    })?;
+    let retired = stored::migrate(&mut root, text);
+    Ok((root, retired))
 }
 
 fn locate_problems(root: &Node, text: &str, file_name: &str, problems: Vec<Problem>) -> Report {

@@ -81,7 +81,7 @@ impl ServiceConfig {
 
 impl Schema {
     /// Returns an error for each key of a JSON object that is not in this schema. `from_json` of
-    /// peers, remotes and services ignores such keys.
+    /// peers, remotes and services skips such keys, which stored objects may have.
     pub fn unknown_keys(&'static self, json: &serde_json::Value) -> Vec<Problem> {
         let keys = json.as_object().into_iter().flat_map(serde_json::Map::keys);
         let to_problem = |key: &String| unknown_key(self, Path::default().key(key), key);

@@ -17,7 +17,8 @@
 //! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
 //! | `validator` | validation across objects |
 //! | [`flaw`] | settings that parse, and cannot be enforced as they are written |
-//! | `file`, `json`, `mistakes` | the entry points: [`Configuration::load`] and each `from_json` |
+//! | `stored` | retired keys |
+//! | `file`, `json` | the entry points: [`Configuration::load`] and each `from_json` |
 //! | `reference` | the JSON schema and the man page |
 //!
 //! # Keys
@@ -39,13 +40,13 @@ mod filter;
 pub mod flaw;
 mod host;
 mod json;
-mod mistakes;
 mod network;
 pub mod policy;
 mod port;
 mod reference;
 mod schema;
 pub mod service;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -60,10 +61,10 @@ pub use document::values::{is_device, is_name};
 pub use file::{Configuration, FlawedFile, MAX_FILE_BYTES};
 pub use filter::{FilterError, parse_filter};
 pub use host::cluster::Cluster;
+pub use host::outside::nft_identifier;
 pub use host::outside::{Firewall, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
 pub use host::{Crypto, HostConfig, MEMORY_FLOOR, Offload, Workers};
-pub use mistakes::nft_identifier;
 pub use network::dns::Dns;
 pub use network::keys::NETWORK;
 pub use network::mac::derive_mac;

@@ -131,7 +131,7 @@ impl Daemon {
     /// Creates and stores an object. Returns its name.
     /// Except after [`Error::Switch`], an error means that nothing was created.
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
-        kind.validate(&mut body)?;
+        kind.validate(&body)?;
         self.cluster.join_network(&mut self.local, &body)?;
         if kind == Kind::Endpoint && !is_standby(self.local.model(), &body) {
             self.cluster.state.claim_ipv6(&mut self.local, &body)?;
@@ -265,11 +265,8 @@ impl Kind {
         }
     }
 
-    /// Validates an object's JSON body on its own, and reports all errors. Unknown keys of peers,
-    /// remotes and services only cause a warning, because earlier versions accepted them. They are
-    /// stripped, so that a request cannot set internal keys such as a service's owner.
-    pub(crate) fn validate(self, request: &mut Value) -> Result<(), Error> {
-        let schema = self.schema();
+    /// Validates an object's JSON body on its own, and reports all errors.
+    pub(crate) fn validate(self, request: &Value) -> Result<(), Error> {
         let body = request.clone();
         let validation = match self {
             Self::Peer => config::PeerConfig::from_json(body).map(drop),
@@ -279,13 +276,8 @@ impl Kind {
             Self::Service => config::ServiceConfig::from_json(body).map(drop),
         };
         validation.map_err(|problems| Error::Invalid { kind: self, problems })?;
-        for problem in schema.unknown_keys(request) {
-            tracing::warn!(kind = %self, "a key is ignored: {problem}");
-        }
-        if let Value::Object(keys) = request {
-            keys.retain(|key, _| schema.has(key));
-        }
-        Ok(())
+        let problems = self.schema().unknown_keys(request);
+        if problems.is_empty() { Ok(()) } else { Err(Error::Invalid { kind: self, problems }) }
     }
 }
 

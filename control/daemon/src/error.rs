@@ -62,6 +62,8 @@ pub enum Error {
          cannot be modified"
     )]
     SharedNetwork(String),
+    #[error("other hosts would ignore the service `{service}`: {cause}")]
+    Unshareable { service: String, cause: String },
     #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]
     Renamed { kind: Kind, name: String, found: String },
     #[error("the {kind} `{name}` is in use ({}): remove them first", users.join(", "))]

@@ -1,8 +1,8 @@
 //! Refuses the API requests that would give an object a [flaw](config::flaw).
 
-use config::flaw::Flaw;
+use config::flaw::{Flaw, KeyFlaw, Surroundings};
 use config::policy::Policy;
-use config::{NetworkConfig, Path, PortConfig, Problem, Remote};
+use config::{NetworkConfig, Path, PortConfig, Problem, Remote, ServiceConfig};
 use model::check::{InvalidObject, PolicyOwner, invalid_objects};
 use model::objects::{Model, Peer};
 use serde_json::Value;
@@ -10,9 +10,11 @@ use serde_json::Value;
 use crate::{Daemon, Error, Kind};
 
 impl Daemon {
-    /// The applied objects that have a flaw, and therefore fail closed.
+    /// The applied objects that have a flaw.
     pub fn invalid_objects(&self) -> Vec<InvalidObject> {
-        invalid_objects(self.local.model(), |peer| self.is_member(peer))
+        invalid_objects(self.local.model(), &self.local.config().outside, |peer| {
+            self.is_member(peer)
+        })
     }
 
     /// Fails if the body of an object has a flaw that the object does not have yet. An object that
@@ -21,12 +23,17 @@ impl Daemon {
         let problems = match kind {
             Kind::Network => NetworkConfig::from_json(body.clone())
                 .map(|network| self.network_problems(&network, body)),
-            Kind::Endpoint => PortConfig::from_json(body.clone())
-                .map(|port| endpoint_problems(self.local.model(), &port)),
+            Kind::Endpoint => {
+                PortConfig::from_json(body.clone()).map(|port| self.endpoint_problems(&port))
+            }
             Kind::Remote => {
                 Remote::from_json(body.clone()).map(|remote| self.remote_problems(&remote))
             }
-            Kind::Peer | Kind::Service => return Ok(()),
+            Kind::Service => ServiceConfig::from_json(body.clone()).map(|service| {
+                let old = self.local.model().services.get(&service.name);
+                new_problem(service.flaw(), old.and_then(|old| old.spec.flaw()))
+            }),
+            Kind::Peer => return Ok(()),
         };
         // The body's validation reports why it does not parse.
         let problems = problems.unwrap_or_default();
@@ -48,7 +55,51 @@ impl Daemon {
         let had_flaw = old_peer.is_some() && old.is_some_and(|old| old.has_own_vni());
         let peer = network.peers.first().or(old_peer).filter(|_| has_own_vni && !had_flaw);
         problems.extend(peer.map(|peer| missing_vni(&network.name, peer, "vni")));
+        let parents = || model.parents();
+        let surroundings =
+            Surroundings { outside: &self.local.config().outside, parents: &parents };
+        let first_flaw = |network| {
+            let mut ports = model.endpoints_of(&old?.spec.name);
+            ports.find_map(|port| surroundings.port_flaw(&port.spec, network))
+        };
+        let flaw_of = |network| surroundings.network_flaw(network).or_else(|| first_flaw(network));
+        problems.extend(new_problem(flaw_of(network), old.and_then(|old| flaw_of(&old.spec))));
         problems
+    }
+
+    fn endpoint_problems(&self, port: &PortConfig) -> Vec<Problem> {
+        let model = self.local.model();
+        let old = model.endpoints.get(&port.name).map(|old| &*old.spec);
+        let owner = PolicyOwner::EndpointIn(&port.network);
+        let mut problems = rule_problems(model, owner, &port.policy, old.map(|old| &*old.policy));
+        let parents = || model.parents();
+        let surroundings =
+            Surroundings { outside: &self.local.config().outside, parents: &parents };
+        let flaw_of = |port: &PortConfig| {
+            let network = &model.networks.get(&port.network)?.spec;
+            surroundings.port_flaw(port, network).or_else(|| self.unnamed_gateway(port, network))
+        };
+        problems.extend(new_problem(flaw_of(port), old.and_then(flaw_of)));
+        problems
+    }
+
+    /// A LAN port must not bring a default gateway address onto its LAN.
+    fn unnamed_gateway(&self, port: &PortConfig, network: &NetworkConfig) -> Option<KeyFlaw> {
+        let name = &network.name;
+        let has_key = |key| match self.local.object(Kind::Network, name) {
+            Some(object) => object.body().get(key).is_some(),
+            None => self.local.config().network_has_key(name, key),
+        };
+        network.subnets.iter().filter(|_| port.lan).find_map(|subnet| {
+            let key = if subnet.is_v4() { "gateway" } else { "gateway6" };
+            let address = subnet.gateway.filter(|_| !has_key(key))?;
+            let flaw = Flaw {
+                found: format!("a LAN port in network `{name}`, which has the default gateway {address}"),
+                expected: "a network that names its gateway, since that address is usually the router's",
+                advice: format!("give the network a free address as `{key}`, or `no_gateway`"),
+            };
+            Some(("lan", flaw))
+        })
     }
 
     fn remote_problems(&self, remote: &Remote) -> Vec<Problem> {
@@ -64,9 +115,9 @@ impl Daemon {
     }
 }
 
-fn endpoint_problems(model: &Model, port: &PortConfig) -> Vec<Problem> {
-    let old_policy = model.endpoints.get(&port.name).map(|old| &*old.spec.policy);
-    rule_problems(model, PolicyOwner::EndpointIn(&port.network), &port.policy, old_policy)
+fn new_problem(flaw: Option<KeyFlaw>, old_flaw: Option<KeyFlaw>) -> Vec<Problem> {
+    let flaw = flaw.filter(|flaw| Some(flaw) != old_flaw.as_ref());
+    Vec::from_iter(flaw.map(|(key, flaw)| flaw.at(Path::default().key(key))))
 }
 
 /// The first flaw among the rules that `old` lacks.

@@ -27,6 +27,9 @@ use zeroize::Zeroizing;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandoffState {
+    /// False from 0.6.0, whose defaults depended on its file.
+    #[serde(default)]
+    pub(crate) has_one_set_of_defaults: bool,
     /// Settings that only a full restart changes.
     pub(crate) settings: Option<FixedSettings>,
     /// The port and segment IDs of all objects.

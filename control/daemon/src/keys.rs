@@ -186,7 +186,7 @@ impl KeyExchange {
 
 /// The peers to negotiate keys with, and the policy. Peers with static SAs are excluded.
 pub(crate) fn keying_spec(config: &Configuration, model: &Model, switch: &Switch) -> KeyingSpec {
-    let static_sas = &switch.manual;
+    let static_sas = &switch.static_sas;
     let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
     let networks: Vec<_> = networks.collect();
     let encrypted_ids: BTreeSet<_> = networks.iter().map(|network| network.id).collect();

@@ -61,7 +61,7 @@ pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Ou
     let tables = switch.plane.tables();
     let Role::Tunnel(tunnel) = &tables.port(egress.port).role else { return Err(Outcome::NoRoute) };
     match tunnel.network(egress.segment) {
-        Some(network) if network.sealed && tunnel.sealing.is_none() => Err(Outcome::NoSa),
+        Some(network) if network.encrypted && tunnel.sealing.is_none() => Err(Outcome::NoSa),
         Some(_) if !tunnel.hops.is_empty() => Ok(egress),
         _ => Err(Outcome::NoRoute),
     }

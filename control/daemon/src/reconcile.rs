@@ -184,11 +184,11 @@ impl LocalState {
         self.closed_networks = CLOSED_NETWORKS.load(&self.host.state)?.unwrap_or_default();
         let full_plan = self.plan_all(cluster, &file, objects.values())?;
         let changes = full_plan.plan.changes.clone();
-        let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
+        let old_static_sas = std::mem::replace(&mut self.switch.static_sas, static_sas);
         self.switch.host_network.settings = file.outside.clone();
         if let Err(error) = self.commit(cluster, full_plan.plan, &[]) {
             self.switch.host_network.settings = self.file.outside.clone();
-            self.switch.manual = old_static_sas;
+            self.switch.static_sas = old_static_sas;
             return Err(error);
         }
         self.switch.reapply_host_rules();
@@ -213,9 +213,7 @@ impl LocalState {
 
     /// Logs a warning for each setting that is valid but has no effect.
     pub(crate) fn log_config_warnings(&self) {
-        let obsolete_keys = model::check::obsolete_warnings(self.model());
-        let unresolved_names = model::check::unresolved_references(self.model());
-        for warning in [self.file.mistakes(), obsolete_keys, unresolved_names].concat() {
+        for warning in model::check::unresolved_references(self.model()) {
             tracing::warn!("{warning}");
         }
     }

@@ -90,7 +90,7 @@ impl Daemon {
         let mut switch = Switch::launch(&config, plane).map_err(Error::Switch)?;
         switch.close_gate();
         let workers = switch.cores().len();
-        switch.manual = StaticSa::load_all(&config, workers)?;
+        switch.static_sas = StaticSa::load_all(&config, workers)?;
         crate::reload::apply_host_keys(&mut switch, &config.host).map_err(Error::Switch)?;
         if config.host.docker.is_some() && config.host.swarm.is_some() {
             switch.plane.dns_server().access().lock().expect_descriptions();

@@ -1,19 +1,80 @@
 //! Migrates the state directory of an earlier version, before anything else reads it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use base::state_files::CLOSED_NETWORKS;
-use config::{Configuration, NetworkConfig, OUTSIDE, Outside};
-use model::Stored;
+use base::state_files::{CLOSED_NETWORKS, GUEST_MACS};
+use config::{Configuration, NetworkConfig, OUTSIDE, Outside, PortConfig};
+use model::access::Member;
+use model::objects::Model;
 use model::store::{self, State};
+use model::{GuestMacs, Stored};
 
 use crate::Error;
+
+pub(crate) fn migrate(
+    file: &Configuration,
+    state: &State,
+    is_cold_start: bool,
+) -> Result<(), Error> {
+    close_shared_link(file, state, is_cold_start)?;
+    record_guest_macs(file, state)
+}
+
+/// Before 0.6.0, no file had the guests' MAC addresses, and that of a guest without an IP address
+/// followed from its name alone. Such a guest keeps its address if the state has its device.
+fn record_guest_macs(file: &Configuration, state: &State) -> Result<(), Error> {
+    let directory = &file.host.state;
+    if state.sites.is_empty() || GUEST_MACS.load::<GuestMacs>(directory)?.is_some() {
+        return Ok(());
+    }
+    let instance = switch::alias_prefix(directory);
+    let created = state.objects.iter().filter_map(|object| match object {
+        Stored::Endpoint(body) => PortConfig::from_json(body.clone()).ok().map(Arc::new),
+        _ => None,
+    });
+    let networks = Vec::from_iter(all_networks(file, state));
+    let mut macs = GuestMacs::default();
+    for guest in file.ports.iter().cloned().chain(created).filter(|port| port.is_guest) {
+        let has_device = || {
+            state
+                .sites
+                .iter()
+                .any(|device| device.alias.strip_prefix(&instance) == Some(&guest.name))
+        };
+        let network = networks.iter().find(|network| network.name == guest.network);
+        let follows_name = network.is_some_and(|network| {
+            network.subnets.iter().all(|subnet| !subnet.is_v4() && !network.is_shared())
+        });
+        if guest.mac.is_none() && !guest.is_movable() && follows_name && has_device() {
+            macs.insert(&guest, config::derive_mac([], &guest.name, 0));
+        }
+    }
+    if macs == GuestMacs::default() {
+        return Ok(());
+    }
+    let result = GUEST_MACS.store(directory, &macs);
+    Ok(result.map_err(|source| store::Error::Directory { path: directory.clone(), source })?)
+}
+
+/// What an upgrade from 0.6.0 admits that was blocked, each with the key that prevents it.
+pub(crate) fn admits_more_than_0_6(file: &Configuration, model: &Model) -> Vec<String> {
+    let unfiltered = model.members().filter(|endpoint| {
+        let policy = model.effective_policy(endpoint);
+        policy.allows_domain() && !policy.filters_dns() && policy.dns_filter_setting().is_none()
+    });
+    let dns_notes = unfiltered.map(|endpoint| {
+        let name = Member::of_endpoint(model, endpoint).container_name();
+        format!("{name} now resolves every name, since a rule allows `@internet`; `dns_filter = true` prevents that")
+    });
+    file.admits_more_than_0_6().into_iter().chain(dns_notes).collect()
+}
 
 /// Closes the networks that an earlier version has left on the shared link. The host's rules for
 /// that device do not match the networks' own devices, so moving them could open what was blocked.
 ///
 /// A hot restart is refused instead, because the old process can still move them.
-pub(crate) fn migrate(
+fn close_shared_link(
     file: &Configuration,
     state: &State,
     is_cold_start: bool,
@@ -39,10 +100,14 @@ fn networks_of_first_release(file: &Configuration, state: &State) -> BTreeSet<St
     if !ports().any(|port| port == OUTSIDE) || ports().any(Outside::is_host_port) {
         return BTreeSet::new();
     }
+    let networks = all_networks(file, state);
+    networks.filter(NetworkConfig::includes_host).map(|network| network.name).collect()
+}
+
+fn all_networks(file: &Configuration, state: &State) -> impl Iterator<Item = NetworkConfig> {
     let created = state.objects.iter().filter_map(|object| match object {
         Stored::Network(body) => NetworkConfig::from_json(body.clone()).ok(),
         _ => None,
     });
-    let networks = file.networks.iter().cloned().chain(created);
-    networks.filter(NetworkConfig::includes_host).map(|network| network.name).collect()
+    file.networks.iter().cloned().chain(created)
 }

@@ -177,8 +177,8 @@ fn check_listed(network: &Listed, served: &BTreeMap<String, Keys>, state: &Path)
     }
 }
 
-/// Reports a network that was made for a swarm, but is not in this swarm's list. Earlier versions
-/// left such networks without the key `swarm`. Their names have the start of a swarm's ID, which
+/// Reports a network that was made for a swarm, but is not in this swarm's list. A stored
+/// network may lack the key `swarm`. Its name then has the start of a swarm's ID, which
 /// unlike that of a local network is not hexadecimal.
 fn check_unlisted(name: &str, keys: &Keys) -> Option<Check> {
     let is_swarm_id = |id: &str| {

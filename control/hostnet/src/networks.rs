@@ -26,11 +26,11 @@ pub struct NetworkDevice {
     /// this address of the host instead of the IPv4 `addresses`, which external hosts may have too.
     pub policy_routed: Option<IpAddr>,
     /// Whether the device is a Linux bridge.
-    pub is_bridge: bool,
+    pub(crate) is_bridge: bool,
     /// Whether endpoints may reach only the host itself.
     pub is_internal: bool,
     /// Whether traffic between its endpoints is blocked.
-    pub is_isolated: bool,
+    pub(crate) is_isolated: bool,
     /// Whether its endpoints keep their addresses as clients of its published ports, because access
     /// rules identify them by those.
     pub identifies_clients: bool,

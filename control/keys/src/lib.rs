@@ -206,7 +206,7 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboundStatus {
     /// One SPI for each worker, in worker order.
-    pub spis: Vec<Spi>,
+    pub(crate) spis: Vec<Spi>,
     /// The SAs' cipher.
     pub cipher: Cipher,
     /// The time since the SAs were installed.

@@ -111,8 +111,9 @@ impl Model {
                 local.or_else(|| self.remote_by_name(segment, name))
             }
             BackendTarget::Address(address, _) => {
-                let key = (segment, *self.whereabouts.macs_by_ip.get(&(segment, *address))?);
-                let local = self.residents.get(&key).map(|endpoint| EndpointRef::from(&**endpoint));
+                let key = (segment, *self.address_index.macs_by_ip.get(&(segment, *address))?);
+                let local =
+                    self.endpoints_by_mac.get(&key).map(|endpoint| EndpointRef::from(&**endpoint));
                 local.or_else(|| self.remotes.get(&key).map(|remote| EndpointRef::from(&**remote)))
             }
         }
@@ -149,7 +150,7 @@ impl Model {
     pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
         let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
         let with_alias_index = |key: MacKey| {
-            let (name, aliases) = match (self.residents.get(&key), self.remotes.get(&key)) {
+            let (name, aliases) = match (self.endpoints_by_mac.get(&key), self.remotes.get(&key)) {
                 (Some(endpoint), _) => (&endpoint.spec.name, &endpoint.spec.aliases),
                 (None, remote) => (remote?.spec.name.as_ref()?, &remote?.spec.aliases),
             };
@@ -162,13 +163,13 @@ impl Model {
                 .filter(|found| found.segment == segment && !self.is_standby(name))?;
             Some((&endpoint.spec.name, endpoint.spec.aliases.len() + position))
         };
-        let by_alias = self.whereabouts.hash_matches(segment, alias).filter_map(with_alias_index);
+        let by_alias = self.address_index.hash_matches(segment, alias).filter_map(with_alias_index);
         let by_selector = self.selector_index.endpoints_with(alias).filter_map(with_selector_index);
         by_alias.chain(by_selector).collect()
     }
 
     fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
-        let candidates = self.whereabouts.hash_matches(segment, name);
+        let candidates = self.address_index.hash_matches(segment, name);
         let mut remotes = candidates.filter_map(|key| self.remotes.get(&key));
         let remote = remotes.find(|remote| remote.spec.name.as_deref() == Some(name))?;
         Some(EndpointRef::from(&**remote))

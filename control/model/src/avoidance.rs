@@ -47,7 +47,7 @@ impl Model {
             let fails = move |backend: &Backend, status| {
                 listener.is_some_and(|(_, port)| service.fails_at(&backend.target, status, port))
             };
-            service.backends().zip(&service.standings).map(
+            service.backends().zip(&service.backend_statuses).map(
                 move |((backend, eligibility), status)| {
                     (
                         backend,

@@ -12,6 +12,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use base::state_files::GUEST_MACS;
 use config::service::{Listener, Mode};
 use config::{
     Configuration, Firewall, HostConfig, Io, Kind, Lan, NetworkConfig, OUTSIDE, Outside, Parent,
@@ -28,8 +29,7 @@ pub use flaws::{InvalidObject, PolicyOwner, invalid_objects};
 pub use lans::file_warnings;
 pub use links::link_warnings;
 pub use warnings::{
-    Warning, bridge_acl_warnings, obsolete_warnings, policy_warnings, unmatched_subjects,
-    unresolved_references,
+    Warning, bridge_acl_warnings, policy_warnings, unmatched_subjects, unresolved_references,
 };
 
 /// The result of planning a configuration on an empty host. `Display` prints the summary.
@@ -53,6 +53,8 @@ pub fn check_file(file: &Configuration, path: &Path) -> Result<CheckedFile, Repo
     let file_name = path.display().to_string();
     let (mut desired, mut skipped) = Desired::of(file, &[]);
     desired.add_host_links(&file.outside, &mut skipped);
+    // A running guest may have another address than a new one would get.
+    desired.keep_guest_macs(GUEST_MACS.load(&file.host.state).ok().flatten().unwrap_or_default());
     let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
     let plan = Inventory::default().plan_all_with_link(&desired, &link, Duration::ZERO);
     let plan = plan.map_err(|errors| {
@@ -105,7 +107,7 @@ impl fmt::Display for CheckedFile {
             let mut services = services.filter_map(|service| model.services.get(&service.name));
             services.try_for_each(|service| write_service(f, service))?;
         }
-        let mut warnings = [obsolete_warnings(model), unresolved_references(model)].concat();
+        let mut warnings = unresolved_references(model);
         warnings.extend(bridge_acl_warnings(model).map(|(_, warning)| warning));
         warnings.iter().try_for_each(|warning| writeln!(f, "\nwarning: {warning}"))
     }

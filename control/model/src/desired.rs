@@ -72,14 +72,13 @@ pub enum Skipped {
     Clash { name: String, problem: Box<Problem> },
     /// The object's address or ID can't be allocated.
     #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
-    #[doc(alias = "Unallocated")]
-    Unplaced { object: Stored, reason: String },
+    Unallocated { object: Stored, reason: String },
 }
 
 impl Skipped {
     /// Whether the object stays inactive until the configuration file changes.
     pub fn is_overridden(&self) -> bool {
-        !matches!(self, Self::Clash { .. } | Self::Unplaced { .. })
+        !matches!(self, Self::Clash { .. } | Self::Unallocated { .. })
     }
 }
 
@@ -96,7 +95,6 @@ pub struct Desired {
     pub(crate) guest_macs: crate::GuestMacs,
     pub(crate) closed_networks: BTreeSet<String>,
     pub(crate) learns_guest_addresses: bool,
-    pub(crate) awaits_first_check: bool,
     /// The key `host.answer_any_address`.
     pub(crate) answers_any_address: bool,
     /// Distinguishes this host in the default MAC addresses of its ports of kind `host`.
@@ -138,7 +136,6 @@ impl Desired {
             validator: current.map(ObjectValidator::remotes_only).unwrap_or_default(),
             guest_states: guest_states.clone(),
             learns_guest_addresses: config.host.learn_guest_addresses,
-            awaits_first_check: config.host.await_first_check,
             answers_any_address: config.host.answer_any_address,
             host_id: host_id(config),
             ..Self::default()

@@ -1,7 +1,7 @@
 //! The default MAC addresses that guests keep when they move to another network or subnet.
 //!
-//! A default follows from the guest's IP address, but a hypervisor cannot change the MAC address of
-//! a running guest.
+//! A default follows from the guest's IP address, or else from its name and its host, but a
+//! hypervisor cannot change the MAC address of a running guest.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,12 +28,18 @@ impl GuestMacs {
     /// Those of a model's guests. A movable guest has none: all hosts derive its address alike.
     pub fn of(model: &Model) -> Self {
         let guests = model.guests().filter(|it| it.config.mac.is_none() && !it.config.is_movable());
-        let to_record = |guest: &crate::Guest| {
-            let PortConfig { name, network, .. } = &*guest.config;
-            let addresses = explicit_addresses(&guest.config).collect();
-            (name.clone(), Record { mac: guest.mac.0, network: network.clone(), addresses })
-        };
-        Self(guests.map(to_record).collect())
+        let mut macs = Self::default();
+        guests.for_each(|guest| macs.insert(&guest.config, guest.mac));
+        macs
+    }
+
+    /// Records the address of a guest.
+    pub fn insert(&mut self, guest: &PortConfig, mac: MacAddr) {
+        let addresses = explicit_addresses(guest).collect();
+        self.0.insert(
+            guest.name.clone(),
+            Record { mac: mac.0, network: guest.network.clone(), addresses },
+        );
     }
 
     /// The address that a port keeps. Another `address` in the same network gives a new default.

@@ -47,8 +47,8 @@ impl Model {
         let config = &endpoint.spec;
         let name = &config.name;
         if let Some(key) = endpoint.mac_key() {
-            self.whereabouts.add_endpoint(key, &endpoint);
-            self.residents.insert(key, Arc::clone(&endpoint));
+            self.address_index.add_endpoint(key, &endpoint);
+            self.endpoints_by_mac.insert(key, Arc::clone(&endpoint));
         }
         for reference in acl_references(config) {
             self.acl_references.insert(reference, ());
@@ -67,8 +67,8 @@ impl Model {
     pub(crate) fn remove_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
         let endpoint = self.endpoints.remove(name)?;
         if let Some(key) = endpoint.mac_key() {
-            self.whereabouts.remove_endpoint(key, &endpoint);
-            self.residents.remove(&key);
+            self.address_index.remove_endpoint(key, &endpoint);
+            self.endpoints_by_mac.remove(&key);
         }
         for reference in acl_references(&endpoint.spec) {
             self.acl_references.remove(&reference);

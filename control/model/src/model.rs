@@ -23,8 +23,7 @@ pub struct Model {
     /// The endpoints of all networks, by name.
     pub endpoints: Map<String, Arc<Endpoint>>,
     /// The endpoints by segment and MAC address, except those of trunk networks.
-    #[doc(alias = "endpoints_by_mac")]
-    pub residents: Map<MacKey, Arc<Endpoint>>,
+    pub endpoints_by_mac: Map<MacKey, Arc<Endpoint>>,
     /// The uplinks, by device name. These names never collide with endpoint names.
     pub uplinks: BTreeMap<String, Arc<Uplink>>,
     /// The underlay, if one is configured. Its device is never also an endpoint's.
@@ -37,18 +36,14 @@ pub struct Model {
     /// The services of all networks, by name.
     pub services: Map<String, Arc<Service>>,
     /// The services, by segment and name.
-    #[doc(alias = "services_by_segment")]
-    pub listening: Map<(SegmentId, String), Arc<Service>>,
+    pub services_by_segment: Map<(SegmentId, String), Arc<Service>>,
     /// Finds local and remote endpoints by IP address, name or alias.
-    #[doc(alias = "address_index")]
-    pub whereabouts: AddressIndex,
+    pub address_index: AddressIndex,
     /// The names of the peers that have a host name or no address.
     pub(crate) dynamic_peers: Map<String, ()>,
     pub(crate) guests: Arc<BTreeMap<String, Guest>>,
     /// The key `host.learn_guest_addresses`.
     pub(crate) learns_guest_addresses: bool,
-    /// The key `host.await_first_check`.
-    pub awaits_first_check: bool,
     /// Whether static peers may use each of the host's addresses for encrypted networks.
     pub answers_any_address: bool,
     pub(crate) routed_links: Arc<Vec<crate::RoutedLink>>,

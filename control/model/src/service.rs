@@ -27,8 +27,7 @@ pub struct Service {
     /// Its virtual IP addresses.
     pub vips: Vec<IpAddr>,
     /// The status of each backend, in the configured order.
-    #[doc(alias = "backend_statuses")]
-    pub standings: Vec<BackendStatus>,
+    pub backend_statuses: Vec<BackendStatus>,
     /// The removed backends that are still draining, each with its drain's start time, sorted.
     pub removed: Vec<(BackendTarget, Duration)>,
     /// The backends and first ports of the listeners that fail a check of their own.
@@ -138,7 +137,7 @@ impl BackendStatus {
 impl Service {
     /// The backends, each with the connections that it may serve.
     pub fn backends(&self) -> impl Iterator<Item = (&Backend, BackendEligibility)> {
-        let statuses = self.spec.backends.iter().zip(&self.standings);
+        let statuses = self.spec.backends.iter().zip(&self.backend_statuses);
         statuses.map(|(backend, status)| (backend, status.eligibility(backend)))
     }
 
@@ -192,14 +191,22 @@ impl Service {
         self.targets().any(|target| self.is_local(model, target))
     }
 
-    /// The local backends that fail their health checks.
-    pub fn failing_here(&self, model: &Model) -> impl Iterator<Item = &BackendTarget> {
-        let statuses = self.spec.backends.iter().zip(&self.standings);
+    /// The local backends that fail their health checks: as a whole, or else at each of some ports.
+    pub fn failing_here(
+        &self,
+        model: &Model,
+    ) -> impl Iterator<Item = (&BackendTarget, Option<u16>)> {
+        let statuses = self.spec.backends.iter().zip(&self.backend_statuses);
         let failing = statuses.filter(|(_, status)| status.is_failing);
-        failing.map(|(backend, _)| &backend.target).filter(|target| self.is_local(model, target))
+        let whole = BTreeSet::from_iter(failing.map(|(backend, _)| &backend.target));
+        let ports = self.failing_ports.iter().filter(|(target, _)| !whole.contains(target));
+        let ports = Vec::from_iter(ports.map(|(target, port)| (target, Some(*port))));
+        let failures = whole.into_iter().map(|target| (target, None)).chain(ports);
+        failures.filter(|(target, _)| self.is_local(model, target))
     }
 
-    pub(crate) fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
+    /// Whether a backend is an endpoint of this host.
+    pub fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
         model.address_owner(self.segment, target).is_some_and(|owner| owner.endpoint.is_some())
             || model.external_path(self, target).is_some_and(|path| path.is_ok())
     }
@@ -215,12 +222,12 @@ impl Service {
         // An unchanged service keeps its statuses. Drain timeouts are handled by the periodic
         // `Inventory::plan_expired_drains`.
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
-            return old.standings.clone();
+            return old.backend_statuses.clone();
         }
         let backend_status = |backend: &Backend| {
             let position =
                 |old: &Self| old.spec.backends.iter().position(|b| b.target == backend.target);
-            let old_status = old.and_then(|old| old.standings.get(position(old)?));
+            let old_status = old.and_then(|old| old.backend_statuses.get(position(old)?));
             // A backend that is added again starts a new drain. A start time in the future is
             // clamped, because the clock may have been set back.
             let drains_since = (backend.state == State::Draining).then(|| {

@@ -16,7 +16,7 @@ type BackendKey = (SegmentId, BackendTarget);
 impl Model {
     /// The services of a segment, by name.
     pub fn services_of(&self, segment: SegmentId) -> impl Iterator<Item = &Arc<Service>> {
-        let entries = self.listening.from(&(segment, String::new()));
+        let entries = self.services_by_segment.from(&(segment, String::new()));
         entries.take_while(move |((id, _), _)| *id == segment).map(|(_, service)| service)
     }
 
@@ -110,7 +110,7 @@ impl Model {
     pub(crate) fn insert_service(&mut self, service: Arc<Service>) {
         let name = &service.spec.name;
         self.remove_service(name);
-        self.listening.insert((service.segment, name.clone()), Arc::clone(&service));
+        self.services_by_segment.insert((service.segment, name.clone()), Arc::clone(&service));
         for entry in backend_entries(&service) {
             self.backend_index.insert(entry, ());
         }
@@ -122,7 +122,7 @@ impl Model {
 
     pub(crate) fn remove_service(&mut self, name: &str) -> Option<Arc<Service>> {
         let service = self.services.remove(name)?;
-        self.listening.remove(&(service.segment, name.to_owned()));
+        self.services_by_segment.remove(&(service.segment, name.to_owned()));
         for entry in backend_entries(&service) {
             self.backend_index.remove(&entry);
         }

@@ -37,7 +37,7 @@ const FILE_NAME: &str = "heddle.redb";
 const FILE_MODE: u32 = 0o600;
 const RESERVE_FILE_NAME: &str = "reserve";
 
-// Files of earlier versions have only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
+// Format 1 needs only `META`, `LEASES`, `NETWORKS`, `ENDPOINTS` and `DEVICES`.
 
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// Maps a network and address to the lease's owner and the end of its quarantine, if any, in
@@ -50,8 +50,8 @@ const ENDPOINTS: TableDefinition<'_, &str, &str> = TableDefinition::new("endpoin
 const PEERS: TableDefinition<'_, &str, &str> = TableDefinition::new("peers");
 const REMOTES: TableDefinition<'_, &str, &str> = TableDefinition::new("remotes");
 const SERVICES: TableDefinition<'_, &str, &str> = TableDefinition::new("services");
-/// Maps an endpoint's name to the JSON value of its `selectors`. Versions before 0.4.0 would reject
-/// an endpoint with that key in its body.
+/// Maps an endpoint's name to the JSON value of its `selectors`. In format 1, an endpoint's body
+/// lacks that key.
 const SELECTORS: TableDefinition<'_, &str, &str> = TableDefinition::new("selectors");
 /// Maps the namespace and name of each device that heddle has created, or is about to create, to
 /// its interface alias.
@@ -138,11 +138,9 @@ pub enum Edit {
     /// Removes a service, if it exists.
     RemoveService(String),
     /// Records a device that is about to be created.
-    #[doc(alias = "AddDevice")]
-    Occupy(DeviceLocation),
+    AddDevice(DeviceLocation),
     /// Removes the record of a deleted device.
-    #[doc(alias = "RemoveDevice")]
-    Vacate(DeviceLocation),
+    RemoveDevice(DeviceLocation),
     /// Sets or removes an overlay's VNI.
     Number(VniRecord),
     /// Records the start or end of a backend's drain.
@@ -448,10 +446,10 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
         Edit::RemovePeer(name) => put_or_remove(write, PEERS, name.as_str(), None),
         Edit::RemoveRemote(name) => put_or_remove(write, REMOTES, name.as_str(), None),
         Edit::RemoveService(name) => put_or_remove(write, SERVICES, name.as_str(), None),
-        Edit::Occupy(DeviceLocation { netns, name, alias }) => {
+        Edit::AddDevice(DeviceLocation { netns, name, alias }) => {
             put_or_remove(write, DEVICES, (&*netns.to_string_lossy(), &**name), Some(&**alias))
         }
-        Edit::Vacate(device) => remove_device(write, device),
+        Edit::RemoveDevice(device) => remove_device(write, device),
         Edit::Number(VniRecord { network, vni }) => {
             put_or_remove(write, VNIS, network.as_str(), vni.map(Vni::to_u32))
         }
@@ -459,7 +457,7 @@ fn apply_edit(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> 
             let key = (service.as_str(), &*backend.to_string());
             put_or_remove(write, DRAINS, key, since.map(nanoseconds))
         }
-        Edit::Publish(PublishedRecord { listening: (service, protocol, target), port }) => {
+        Edit::Publish(PublishedRecord { listener: (service, protocol, target), port }) => {
             put_or_remove(write, PUBLISHED_PORTS, (service.as_str(), *protocol, *target), *port)
         }
         Edit::Data(id, value) => {
@@ -505,7 +503,7 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Creates the file with `FILE_MODE`, or sets that mode on the file of an earlier version.
+/// Creates the file with `FILE_MODE`, or sets that mode on an existing one.
 fn make_private(path: &Path) -> io::Result<()> {
     let file = File::options().append(true).create(true).mode(FILE_MODE).open(path)?;
     file.set_permissions(Permissions::from_mode(FILE_MODE))

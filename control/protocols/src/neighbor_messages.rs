@@ -4,14 +4,12 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::discovery::{Kind, Message};
 use dataplane::wire::{arp, ethernet, icmpv6};
-use smoltcp::wire::{IPV6_LINK_LOCAL_ALL_NODES, Icmpv6Packet, IpProtocol};
+use smoltcp::wire::IPV6_LINK_LOCAL_ALL_NODES;
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::guest::frames::{IpPacket, ethernet_frame, icmpv6_frame};
-
-const HOP_LIMIT_OFFSET: usize = ethernet::HEADER_LEN + 7;
-const TARGET_OFFSET: usize = 8;
+use crate::guest::frames::{ethernet_frame, icmpv6_frame};
 
 /// A valid ARP packet, neighbour solicitation or neighbour advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,21 +35,13 @@ impl NeighborMessage {
                 question: asks.then(|| packet.target().into()),
             });
         }
-        let ip = IpPacket::parse(frame).filter(|ip| ip.protocol == IpProtocol::Icmpv6)?;
-        let (IpAddr::V6(source), IpAddr::V6(destination)) = (ip.source, ip.destination) else {
-            return None;
+        let message = Message::parse_untagged(frame)?;
+        let (sender, question) = match message.kind {
+            Kind::NeighborSolicitation(target) => (message.source, Some(target.into())),
+            Kind::NeighborAdvertisement(target) => (target, None),
+            Kind::RouterSolicitation | Kind::RouterAdvertisement => return None,
         };
-        let message = Icmpv6Packet::new_checked(ip.payload).ok()?;
-        let is_valid = frame[HOP_LIMIT_OFFSET] == icmpv6::NEIGHBOR_HOP_LIMIT
-            && message.msg_code() == 0
-            && message.verify_checksum(&source, &destination);
-        let target = IpAddr::from(*ip.payload.get(TARGET_OFFSET..)?.first_chunk::<16>()?);
-        let (sender, question) = match ip.payload[0] {
-            icmpv6::NEIGHBOR_SOLICITATION => (ip.source, Some(target)),
-            icmpv6::NEIGHBOR_ADVERTISEMENT => (target, None),
-            _ => return None,
-        };
-        is_valid.then_some(Self { mac: header.source, sender, question })
+        Some(Self { mac: header.source, sender: sender.into(), question })
     }
 
     /// The frame which says that the address in question is at `mac` (RFC 826; RFC 4861, 7.2.4).

@@ -119,7 +119,7 @@ impl Path {
         let with_local_mac = |network: &Arc<Network>| {
             network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
             let first_key = (network.id, MacAddr::default());
-            let first_endpoint = model.residents.from(&first_key).next();
+            let first_endpoint = model.endpoints_by_mac.from(&first_key).next();
             let local_mac = first_endpoint
                 .and_then(|(&(segment, mac), _)| (segment == network.id).then_some(mac));
             is_selected(network).then(|| (network.id, (Arc::clone(network), local_mac)))

@@ -13,21 +13,13 @@ use super::Failure;
 pub(super) fn check(path: &Path) -> Result<String, Failure> {
     let file = Configuration::load(path)?;
     let summary = check_file(&file, path)?;
-    let mut errors = file.mistakes();
-    let keys = StaticSa::load_all(&file, switch::count_workers(&file));
-    errors.extend(keys.err().map(|error| error.to_string()));
-    if !errors.is_empty() {
-        return Err(Failure::wrong(errors.join("\nerror: ")));
-    }
+    StaticSa::load_all(&file, switch::count_workers(&file))
+        .map_err(|error| Failure::wrong(error.to_string()))?;
     let mut warnings = file_warnings(&file, &summary.model);
     warnings.extend(own_fingerprint(&file));
     let mut text = summary.to_string();
     text.extend(warnings.iter().map(|warning| format!("\n{warning}\n")));
-    let changes = file.changes_of_newest_defaults();
-    if !changes.is_empty() {
-        text.push_str("\nnote: `defaults = \"0.6\"` in [host] is optional, and would set:\n");
-        text.extend(changes.iter().map(|line| format!("  {line}\n")));
-    }
+    text.extend(file.retired_lines().iter().map(|note| format!("\nnote: {note}\n")));
     Ok(text)
 }
 
@@ -71,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_warnings_are_reported_as_errors() {
+    fn device_that_cannot_name_a_table_is_an_error() {
         let error = check_error("[outside]\ndevice = 'a\"b'\n");
         assert!(error.contains("outside.device"), "{error}");
     }

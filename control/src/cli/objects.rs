@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn remote_and_peer_subcommands_are_parsed() {
-        let command = parse("remote add web-7 --network web --peer b --address 10.0.9.70/24");
+        let command = parse("remote create web-7 --network web --peer b --address 10.0.9.70/24");
         let Command::Remote(Remotes::Object(Object::Create { name, keys })) = command else {
             panic!("{command:?}");
         };
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((&*name, keys.to_json().into()), ("web-7", expected));
         let command = parse("remote move web-7 c");
         assert!(matches!(command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
-        let command = parse("peer remove b c");
+        let command = parse("peer rm b c");
         assert!(matches!(command, Command::Peer(Object::Rm { names }) if names.len() == 2));
     }
 

@@ -134,8 +134,7 @@ pub(super) fn run_policy(client: &Client, command: &Policy) -> Result<(), Failur
             print(connections::page(&endpoints))
         }
         Policy::Export(input) => {
-            let mut summary = Summary::default();
-            summary.endpoints = input.read(client)?;
+            let summary = Summary { endpoints: input.read(client)? };
             print_json(&summary)
         }
     }
@@ -150,9 +149,11 @@ impl Input {
                 .map_err(Failure::version_mismatch)?
                 .endpoints);
         }
-        let mut filter = EndpointFilter::default();
-        filter.project = self.scope.project.clone();
-        filter.network = self.scope.network.clone();
+        let filter = EndpointFilter {
+            project: self.scope.project.clone(),
+            network: self.scope.network.clone(),
+            ..EndpointFilter::default()
+        };
         let mut endpoints = Vec::new();
         for path in &self.files {
             let bytes = std::fs::read(path).map_err(|error| Failure::of_file(path, error))?;

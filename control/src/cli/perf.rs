@@ -264,10 +264,12 @@ pub(super) fn run_compare(arguments: Compare) -> Result<(), Failure> {
     }
     let options =
         compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
-    let mut selection = compare::Selection::default();
-    selection.pairs = pairs;
-    selection.rows = rows;
-    selection.clock_counts_instructions = icount;
+    let mut selection = compare::Selection {
+        pairs,
+        rows,
+        clock_counts_instructions: icount,
+        ..compare::Selection::default()
+    };
     let seed = seed.unwrap_or_else(|| RandomState::new().hash_one(()) % 1_000_000);
     selection.seed = seed;
     let run = |options: &_, cancel: &_, document: &mut _| {

@@ -204,7 +204,7 @@ fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
          docker      = \"/run/docker/plugins/heddle.sock\"\n\
          swarm       = \"/run/docker.sock\"\n\
          swarm_setup = true\n\
-         defaults    = \"0.6\"\n\n\
+         last_drop_is_policy = true\n\n\
          [cluster]\n\
          port = 7950\n\
          {network_toml}{UNDERLAY_TOML}"

@@ -26,11 +26,11 @@ impl Switch {
         }
         self.run_phase(Phase::Activate, plan)?;
         self.inventory = next;
-        self.run_phase(Phase::Finish, plan)?;
+        self.run_phase(Phase::Settle, plan)?;
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");
         }
-        self.run_phase(Phase::Complete, plan)?;
+        self.run_phase(Phase::Release, plan)?;
         self.apply_plan_if_any(plan.follow_up.take())?;
         self.ports.open();
         Ok(())
@@ -42,15 +42,12 @@ impl Switch {
 
     fn run_phase(&mut self, phase: Phase, plan: &mut Transition) -> Result<(), SwitchError> {
         let (Parts { access, devices, lans, host, tunnels, services }, mut context) = self.split();
-        let order: [&mut dyn Part; 6] = [
-            // First, because the log names connections by the routes that they have used.
-            access, // All later parts read the state of the ports.
-            devices, lans, // The host's rules cover only the devices that are open.
-            host,
-            // The underlay's I/O mode depends on the published ports that the host has chosen.
-            tunnels, // A health check needs its backend's port and path.
-            services,
-        ];
+        // 1. `access` is first, because the log names connections by the routes that they have used.
+        // 2. All later parts read the state of the ports, which `devices` and `lans` set.
+        // 3. The rules of `host` cover only the devices that are open.
+        // 4. In `tunnels`, the underlay's I/O mode depends on the published ports that `host` has chosen.
+        // 5. A health check of `services` needs its backend's port and path.
+        let order: [&mut dyn Part; 6] = [access, devices, lans, host, tunnels, services];
         order.into_iter().try_for_each(|part| part.follow(phase, plan, &mut context))
     }
 

@@ -28,7 +28,8 @@ use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::{
-    Bars, Features, HostStack, Identity, Limits, Port, Role, Segment, Tables, Unknown,
+    Features, HostStack, Identity, Isolation, Limits, Port, Role, Segment, SegmentFlags, Tables,
+    Unknown,
 };
 use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
 
@@ -145,8 +146,8 @@ pub fn apply_changes(
 pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u64) -> Tables {
     let mut tables = compile_all(model, paths, seed);
     tables.groups = live.groups.clone();
-    tables.crowding = Arc::clone(&live.crowding);
-    tables.talkative = Arc::clone(&live.talkative);
+    tables.clients_over_limit = Arc::clone(&live.clients_over_limit);
+    tables.ports_over_limit = Arc::clone(&live.ports_over_limit);
     let networks = model.networks.values().filter(|network| network.trunk.is_none());
     for network in networks {
         let Some(live_row) = live.segment(network.id) else { continue };
@@ -228,9 +229,10 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
     row.gateway = compile_gateway(model, network);
     row.host = Some(compile_host_stack(network));
     let routes = row.gateway.is_some().then(|| Arc::new(compile_routes(network)));
-    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
-    tables.served += u64::from(had_egress && !network.has_egress());
+    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.has_egress);
+    tables.nat_generation += u64::from(had_egress && !network.has_egress());
     row.routes = routes;
+    row.flags = features::of_network(model, network);
     if !network.spec.is_on_lan() {
         row.ageing = to_seconds(network.spec.ageing);
     }
@@ -244,7 +246,6 @@ fn put_network(tables: &mut Tables, model: &Model, network: &Network) {
         tables.vnis.insert(network.vni, network.id);
     }
     *tables.ports.row_mut(network.host.index()) = Port {
-        bars: features::of_network(model, network),
         role: Role::Host(network.id),
         generation: network.host_generation,
         mtu: network.spec.mtu,
@@ -259,13 +260,15 @@ fn remove_network(tables: &mut Tables, network: &Network) {
         return;
     }
     let row = tables.segments.row_mut(network.id.index());
-    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
-    tables.served += u64::from(row.services.is_some() || had_egress && tables.exit.is_some());
+    let had_egress = row.routes.as_ref().is_some_and(|routes| routes.has_egress);
+    tables.nat_generation +=
+        u64::from(row.services.is_some() || had_egress && tables.shared_link.is_some());
     if network.spec.is_on_lan() {
         row.gateway = None;
         row.host = None;
         row.routes = None;
         row.services = None;
+        row.flags = SegmentFlags::NONE;
     } else {
         *row = Segment::default();
     }
@@ -298,7 +301,7 @@ fn compile_routes(network: &Network) -> Routes {
         let prefix = (subnet.prefix.network(), subnet.prefix.prefix_len());
         Subnet::new(prefix, subnet.gateway)
     });
-    Routes { subnets: subnets.collect(), lead_out: network.has_egress() }
+    Routes { subnets: subnets.collect(), has_egress: network.has_egress() }
 }
 
 fn to_seconds(interval: Interval) -> u32 {
@@ -313,7 +316,7 @@ fn uplink_row(uplink: &Uplink) -> Port {
         generation: uplink.generation,
         mtu: uplink.mtu,
         learns: true,
-        bars: Bars::NONE.with(Features::CARD, uplink.has_device()),
+        features: Features::NONE.with(Features::CARD, uplink.has_device()),
         messages: Some(snooping::message_limiter(LAN_MESSAGE_SHARES)),
         mac_limit: u32::MAX,
         ..Port::default()
@@ -340,7 +343,12 @@ fn port_row(model: &Model, network: &Network, endpoint: &Endpoint) -> Port {
         // No MAC learning on heddle's TAP to the host: it has one known MAC address, and learned
         // entries would need ageing.
         learns: !has_anti_spoof && spec.name != OUTSIDE,
-        bars: if spec.isolated && !endpoint.spec.is_host() { Bars::ISOLATED } else { Bars::NONE },
+        isolation: if spec.isolated && !endpoint.spec.is_host() {
+            Isolation::ISOLATED
+        } else {
+            Isolation::NONE
+        },
+        features: Features::NONE,
         mac_limit: spec.mac_limit,
         storm: storm_limit.map(|rate| Arc::new(RateLimiter::new(rate))),
         messages: Some(snooping::message_limiter(1)),
@@ -354,9 +362,10 @@ fn host_port_row(model: &Model, network: &Network, endpoint: &Endpoint) -> Port 
     Port {
         identity: None,
         learns: network.spec.bridge().is_some(),
-        bars: Bars::HOST_PORT
+        isolation: Isolation::HOST_PORT,
+        features: Features::NONE
             .with(Features::CARD, network.spec.bridge().is_some())
-            .with(Features::TUNNEL_LEARNING, network.spec.host_member),
+            .with(Features::REACHES_PEER_LANS, network.spec.host_member),
         mac_limit: u32::MAX,
         ..port_row(model, network, endpoint)
     }
@@ -366,7 +375,7 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     let Some(network) = model.networks.get(&endpoint.spec.network) else { return };
     put_endpoint(tables, model, network, endpoint);
     if let Some(key) = endpoint.mac_key().and_then(|(segment, mac)| Key::new(segment, mac)) {
-        tables.stations.insert(key, endpoint.id);
+        tables.static_macs.insert(key, endpoint.id);
         overlay::add_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
     }
 }

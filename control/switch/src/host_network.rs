@@ -185,7 +185,7 @@ impl Part for HostNetwork {
             Phase::Add if !additions.is_empty() => {
                 self.updater(context).flush_reassigned(additions);
             }
-            Phase::Finish => {
+            Phase::Settle => {
                 self.host.end_handover();
                 if std::mem::take(&mut self.is_outdated) {
                     self.updater(context).apply();
@@ -279,7 +279,7 @@ impl HostUpdater<'_> {
                 let Change::EndpointAdded(endpoint) = change else { continue };
                 let device = self.ports.port(endpoint.id).map(|port| &port.device);
                 if let Some(
-                    Device::Tap { adopted: false, .. } | Device::Driven { adopted: false, .. },
+                    Device::Tap { adopted: false, .. } | Device::Socket { adopted: false, .. },
                 ) = device
                 {
                     for address in endpoint.addresses.iter().map(IpNet::addr) {

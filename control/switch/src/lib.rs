@@ -51,6 +51,7 @@ pub mod sa;
 mod services;
 mod shared_ports;
 pub mod spoofing;
+mod stable_text;
 mod tunnels;
 pub mod underlay_choice;
 pub mod underlay_link;
@@ -60,7 +61,9 @@ pub use devices::isolation;
 pub use error::SwitchError;
 pub use host_addresses::HostAddress;
 pub use lans::{dropping, duplicates, init_state as init_lan_state, loops};
-pub use services::{AbortedConnections, Health, Readiness, recount_backends};
+pub use services::{
+    AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, recount_backends,
+};
 pub use tunnels::keepalive;
 
 use std::path::Path;
@@ -98,8 +101,7 @@ pub struct Switch {
     pub ports: Ports,
     /// The static SAs of the configuration file. A new value takes effect when the next plan is
     /// applied.
-    #[doc(alias = "static_sas")]
-    pub manual: Vec<StaticSa>,
+    pub static_sas: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
     /// Endpoints whose packets anti-spoofing drops.
@@ -168,7 +170,7 @@ impl Switch {
             inventory: Inventory::default(),
             plane,
             ports,
-            manual: Vec::new(),
+            static_sas: Vec::new(),
             host_network: HostNetwork::open(&config.host.state, config.outside.clone())?,
             spoofing: Spoofing::default(),
             access: AccessControl::default(),
@@ -266,7 +268,7 @@ impl Switch {
             plane: &mut self.plane,
             ports: &mut self.ports,
             paths: &mut self.paths,
-            static_sas: &self.manual,
+            static_sas: &self.static_sas,
             instance: &self.process.alias_prefix,
             firewall: host_network.settings.firewall,
         };

@@ -37,9 +37,9 @@ pub(crate) enum Phase {
     /// The workers forward by the next model.
     Activate,
     /// The next model is the current one.
-    Finish,
+    Settle,
     /// The removed objects' numbers are free.
-    Complete,
+    Release,
 }
 
 /// A plan while it is applied.
@@ -76,7 +76,7 @@ pub(crate) fn affects_ports(changes: &[Change]) -> bool {
 
 /// The state that no part owns.
 pub(crate) struct Context<'a> {
-    /// Until [`Phase::Finish`], it has the model from before the plan.
+    /// Until [`Phase::Settle`], it has the model from before the plan.
     pub inventory: &'a Inventory,
     pub plane: &'a mut Plane,
     pub ports: &'a mut Ports,

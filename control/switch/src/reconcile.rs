@@ -18,7 +18,8 @@ impl Switch {
         let (Parts { lans, tunnels, services, .. }, mut context) = self.split();
         services.maintain(&mut context)?;
         tunnels.maintain(&context);
-        lans.maintain(&mut context)
+        lans.maintain(&mut context)?;
+        self.apply_remote_failures()
     }
 
     /// Handles the requests on the ports' sessions. Returns false if there were none, after which

@@ -17,7 +17,7 @@ static BPF_OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
 
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Station {
+pub struct IpvlanEndpoint {
     /// The endpoint's VLAN on the parent device.
     pub vlan: Option<Vid>,
     /// The endpoint's untranslated MAC address.
@@ -42,15 +42,15 @@ pub fn attach(
     netlink: &mut Netlink,
     parent: &Link,
     handle: u32,
-    stations: &[Station],
+    endpoints: &[IpvlanEndpoint],
 ) -> Result<(), Error> {
     let entries: Vec<_> =
-        stations.iter().flat_map(|station| station.map_entries(parent.mac)).collect();
+        endpoints.iter().flat_map(|endpoint| endpoint.map_entries(parent.mac)).collect();
     let object = Object::with_entries(BPF_OBJECT, &entries)?;
     super::tc::attach(netlink, parent.index, handle, &object, ["heddle_to_lan", "heddle_from_lan"])
 }
 
-impl Station {
+impl IpvlanEndpoint {
     fn map_entries(&self, parent: MacAddr) -> impl Iterator<Item = (Key, [u8; 6])> {
         let ingress_entries = self.addresses.iter().map(|address| match address {
             IpAddr::V4(address) => (self.map_key(address.octets()), self.mac.0),
@@ -88,7 +88,7 @@ mod tests {
         netlink.add_veth_pair();
         let parent = netlink.expect_link("a0");
         let addresses = vec![[192, 0, 2, 67].into()];
-        let station = Station { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
-        attach(&mut netlink, &parent, 2, &[station]).unwrap();
+        let endpoint = IpvlanEndpoint { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
+        attach(&mut netlink, &parent, 2, &[endpoint]).unwrap();
     }
 }

@@ -78,7 +78,7 @@ fn frames_for_a_redirected_mac_do_not_reach_the_host() {
         let mut program = Program::load_with_rules(&bpffs.pins, host.ifindex).unwrap();
         // Redirect the host's own MAC address, since the host would ignore frames for any other
         // address even without XDP.
-        program.set_rules([Rule::Station(host.mac)]).unwrap();
+        program.set_rules([Rule::Mac(host.mac)]).unwrap();
         program.attach(None).unwrap();
         let passed_count = program.counters().unwrap().passed;
         (0..DATAGRAM_COUNT).for_each(|_| host.send(host.mac, HOST_PORT));

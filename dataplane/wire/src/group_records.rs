@@ -30,7 +30,7 @@ pub struct Record {
     /// The group.
     pub group: IpAddr,
     /// Whether the sender joins or leaves.
-    pub wish: Interest,
+    pub interest: Interest,
 }
 
 /// Whether a host listens to a group.
@@ -98,7 +98,9 @@ where
         rest =
             tail.get(OCTETS * usize::from(source_count) + 4 * usize::from(record.aux_words)..)?;
         let group = group_address(record.group)?;
-        records.extend(interest_of(record.kind, source_count).map(|wish| Record { group, wish }));
+        records.extend(
+            interest_of(record.kind, source_count).map(|interest| Record { group, interest }),
+        );
     }
     Some(records)
 }
@@ -160,8 +162,8 @@ pub(super) fn group_address(octets: impl Into<IpAddr>) -> Option<IpAddr> {
 
 /// Makes the message for a report or leave of the older protocol versions, which name a single
 /// group.
-pub(super) fn single_report(group: impl Into<IpAddr>, wish: Interest) -> Option<Message> {
-    Some(Message::Report(vec![Record { group: group_address(group)?, wish }]))
+pub(super) fn single_report(group: impl Into<IpAddr>, interest: Interest) -> Option<Message> {
+    Some(Message::Report(vec![Record { group: group_address(group)?, interest }]))
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> V
 /// beyond [`MAX_RECORDS`] are omitted.
 pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
-        IpAddr::V4(group) => Some((record.wish, group.octets())),
+        IpAddr::V4(group) => Some((record.interest, group.octets())),
         IpAddr::V6(_) => None,
     });
     with_checksum(build_report(REPORT_V3, groups.take(MAX_RECORDS), is_change))
@@ -121,7 +121,7 @@ mod tests {
     fn test_records(count: u8) -> Vec<Record> {
         let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
         let record_for =
-            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: interest(n) };
+            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), interest: interest(n) };
         (0..count).map(record_for).collect()
     }
 
@@ -131,7 +131,8 @@ mod tests {
             let group = GROUP.octets();
             Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
         };
-        let report_of = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        let report_of =
+            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), interest }]));
         assert_eq!(parse(&build_message(REPORT_V1, 0)), report_of(Interest::Wanted));
         assert_eq!(parse(&build_message(REPORT_V2, 0)), report_of(Interest::Wanted));
         assert_eq!(parse(&build_message(LEAVE, 0)), report_of(Interest::Left));
@@ -165,7 +166,7 @@ mod tests {
         message.extend_from_slice(&[1; 12]);
         message.extend_from_slice(&[2, 0, 0, 0, 239, 0, 0, 9]);
         let group = Ipv4Addr::new(239, 0, 0, 9).into();
-        let expected = [test_records(1)[0], Record { group, wish: Interest::Wanted }];
+        let expected = [test_records(1)[0], Record { group, interest: Interest::Wanted }];
         assert_eq!(parse(&message), Some(Message::Report(expected.to_vec())));
         message.pop();
         assert_eq!(parse(&message), None, "truncated");

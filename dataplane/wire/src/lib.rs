@@ -18,6 +18,7 @@ pub mod bit_field;
 #[doc(hidden)]
 pub mod c_header;
 pub mod checksum;
+pub mod discovery;
 pub mod esp;
 pub mod ethernet;
 pub mod greeting;

@@ -85,7 +85,7 @@ mod tests {
 
     fn report_frame(groups: u8) -> Vec<u8> {
         let record_for =
-            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };
+            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), interest: Interest::Wanted };
         let message = igmp::report(&(0..groups).map(record_for).collect::<Vec<_>>(), true);
         let length = u16::try_from(message.len()).unwrap();
         let (ttl, to) = (igmp::TIME_TO_LIVE, igmp::V3_ROUTERS.octets());

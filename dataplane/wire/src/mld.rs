@@ -108,7 +108,7 @@ pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> V
 /// groups and records beyond [`MAX_RECORDS`] are omitted.
 pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
-        IpAddr::V6(group) => Some((record.wish, group.octets())),
+        IpAddr::V6(group) => Some((record.interest, group.octets())),
         IpAddr::V4(_) => None,
     });
     build_report(REPORT_V2, groups.take(MAX_RECORDS), is_change)
@@ -125,7 +125,7 @@ mod tests {
     fn test_records(count: u16) -> Vec<Record> {
         let interest = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
         let group_for = |n| Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, n).into();
-        (0..count).map(|n| Record { group: group_for(n), wish: interest(n) }).collect()
+        (0..count).map(|n| Record { group: group_for(n), interest: interest(n) }).collect()
     }
 
     #[test]
@@ -136,7 +136,8 @@ mod tests {
             let header = Header { kind, code: 0, checksum, max_resp, reserved, group };
             header.as_bytes().to_vec()
         };
-        let report_of = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
+        let report_of =
+            |interest| Some(Message::Report(vec![Record { group: GROUP.into(), interest }]));
         assert_eq!(parse(&build_message(REPORT_V1, 0)), report_of(Interest::Wanted));
         assert_eq!(parse(&build_message(DONE, 0)), report_of(Interest::Left));
         let max_response = Duration::from_millis(1000);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use dataplane::ids::MacAddr;
 use dataplane::wire::checksum::{self, Sum};
-use dataplane::wire::layers::Layers;
+use dataplane::wire::discovery::{self, Kind};
 use dataplane::wire::vlan::Tag;
 use dataplane::wire::{arp, ethernet, icmpv6, ipv6, protocol};
 use zerocopy::{FromBytes, IntoBytes};
@@ -61,22 +61,19 @@ impl Message {
     }
 
     fn parse_neighbor_discovery(frame: &[u8]) -> Option<Self> {
-        let layers = Layers::of(frame).filter(|layers| layers.protocol == protocol::ICMPV6)?;
-        let (link, _) = ethernet::Header::ref_from_prefix(frame).ok()?;
-        let (ip, _) = ipv6::Header::ref_from_prefix(&frame[layers.l3..]).ok()?;
-        let (icmp, body) = icmpv6::Header::ref_from_prefix(&frame[layers.l4..layers.end]).ok()?;
-        let (body, options) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
-        let mac = |option| icmpv6::link_layer_address(options, option).unwrap_or(link.source);
-        let target = body.target().into();
-        match icmp.kind {
-            _ if ip.hop_limit != icmpv6::NEIGHBOR_HOP_LIMIT => None,
-            icmpv6::NEIGHBOR_SOLICITATION => {
-                let mac = mac(icmpv6::SOURCE_LINK_LAYER_ADDRESS);
-                Some(Self::Request { sender: Host { mac, address: ip.source().into() }, target })
+        let discovery::Message { source_mac, source, kind, options, .. } =
+            discovery::Message::parse(frame)?;
+        let host = |option, address: Ipv6Addr| Host {
+            mac: icmpv6::link_layer_address(options, option).unwrap_or(source_mac),
+            address: address.into(),
+        };
+        match kind {
+            Kind::NeighborSolicitation(target) => {
+                let sender = host(icmpv6::SOURCE_LINK_LAYER_ADDRESS, source);
+                Some(Self::Request { sender, target: target.into() })
             }
-            icmpv6::NEIGHBOR_ADVERTISEMENT => {
-                let mac = mac(icmpv6::TARGET_LINK_LAYER_ADDRESS);
-                Some(Self::Reply(Host { mac, address: target }))
+            Kind::NeighborAdvertisement(target) => {
+                Some(Self::Reply(host(icmpv6::TARGET_LINK_LAYER_ADDRESS, target)))
             }
             _ => None,
         }

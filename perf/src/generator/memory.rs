@@ -63,7 +63,7 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, Te
 fn forwarding_tables(destinations: Vec<MacAddr>) -> Tables {
     let mut tables = Network::Learned(0).tables();
     for key in destinations.into_iter().filter_map(|mac| Key::new(SEGMENT, mac)) {
-        tables.stations.insert(key, PortId(1));
+        tables.static_macs.insert(key, PortId(1));
     }
     tables
 }

@@ -42,7 +42,7 @@ fn backend_socket() -> Socket {
 }
 
 pub(super) fn vip_services() -> Arc<Services> {
-    let backend = Backend { socket: backend_socket(), station: workload::mac(1), weight: 1 };
+    let backend = Backend { socket: backend_socket(), mac: workload::mac(1), weight: 1 };
     let service = Service::new(vec![backend], Settings::of(protocol::TCP));
     let listener = Listener { protocol: protocol::TCP, socket: to_socket(VIP) };
     Arc::new(Services::new([(listener, Arc::new(service))], []))
@@ -66,14 +66,14 @@ pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<
             source: client.port,
             service: to_socket(VIP),
             backend: backend_socket(),
-            station: workload::mac(1),
+            mac: workload::mac(1),
             idle: Settings::of(protocol::TCP).idle,
         };
         // If a connection does not fit into the table now, its first packet creates the entry.
         let _ = table.insert(&connection, Tick(0));
         let target = Target::ToService(connection.service);
-        let lookup = Lookup { segment, protocol: protocol::TCP, client, way: target };
-        for event in [Event::Answered, Event::Spoken] {
+        let lookup = Lookup { segment, protocol: protocol::TCP, client, direction: target };
+        for event in [Event::ServerData, Event::ClientData] {
             let entry = table.find(&lookup, Tick(0));
             entry.into_iter().for_each(|entry| entry.update(event, Tick(0)));
         }

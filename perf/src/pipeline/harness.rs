@@ -290,7 +290,7 @@ fn step_name(event: TraceEvent) -> String {
         TraceEvent::Ruled { .. } => "rules".to_owned(),
         TraceEvent::Followed => "allowed flow".to_owned(),
         TraceEvent::Learned(learned) => format!("learn ({learned:?})").to_lowercase(),
-        TraceEvent::Station(_) => "find MAC".to_owned(),
+        TraceEvent::StaticMac(_) => "find MAC".to_owned(),
         TraceEvent::Heard(_) => "find learned".to_owned(),
         TraceEvent::Unknown(_) => "unknown".to_owned(),
         TraceEvent::Group { .. } => "find group".to_owned(),

@@ -38,7 +38,7 @@ pub fn role(port: PortId) -> Role {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
             let next_hops = Vec::from_iter(outer_headers(LOCAL_VTEP, peer_ip(peer), OUTER_MACS));
-            let networks = vec![Network { segment: SEGMENT, vni: VNI, sealed: false }];
+            let networks = vec![Network { segment: SEGMENT, vni: VNI, encrypted: false }];
             let tunnel =
                 Tunnel { underlay, networks, hops: next_hops, sealing: None, clear_mtu: None };
             Role::Tunnel(Arc::new(tunnel))
@@ -81,7 +81,7 @@ pub fn seal(tables: &mut Tables, peers: u16) {
 pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
     if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
         let tunnel = Arc::make_mut(tunnel);
-        tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
+        tunnel.networks.iter_mut().for_each(|network| network.encrypted = true);
         let outbound = (0..WORKERS).filter_map(|worker| outbound_sa(number, worker));
         tunnel.sealing = Some(Arc::new(OutboundSet::new(outbound)));
     }

@@ -74,7 +74,7 @@ impl Topology {
             matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
         });
         let find_port = |port: PortId| match configuration::endpoint_at(network, port) {
-            Some(endpoint) => tables.stations.find(Key::new(segment, mac(endpoint))?),
+            Some(endpoint) => tables.static_macs.find(Key::new(segment, mac(endpoint))?),
             None if port >= overlay::TUNNEL => tables.peers.find(overlay::peer_ip(port.0).into()),
             None => uplinks.next(),
         };

@@ -11,7 +11,7 @@ use pipelines::tables::conntrack::Table;
 use pipelines::tables::fdb::{self, Entry, Key, PortGeneration};
 use pipelines::tables::policy::{Policy, Ranges, Rule, Rules};
 use pipelines::tables::trunk::{Tagging, Trunk};
-use pipelines::tables::{Bars, Identity, Port, Role, Segment, Tables};
+use pipelines::tables::{Identity, Isolation, Port, Role, Segment, Tables};
 
 use super::topology::Topology;
 use super::{Error, clients, overlay};
@@ -325,7 +325,7 @@ impl Network {
             role: self.role(number),
             identity: has_anti_spoof.then(|| Arc::new(Identity::new(mac(endpoint), addresses))),
             learns: has_learning,
-            bars: if is_tunnel { Bars::PEER } else { Bars::NONE },
+            isolation: if is_tunnel { Isolation::PEER } else { Isolation::NONE },
             mac_limit: u32::MAX,
             policy: if let Self::Ruled(count) = self { Some(acl_policy(count)) } else { None },
             ..Port::default()
@@ -347,7 +347,7 @@ fn acl_policy(count: u32) -> Arc<Policy> {
 /// Adds an endpoint's MAC address to the static FDB.
 pub(super) fn insert_mac(tables: &mut Tables, endpoint: u32, port: PortId) {
     if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
-        tables.stations.insert(key, port);
+        tables.static_macs.insert(key, port);
     }
 }
 

@@ -273,12 +273,12 @@ fn is_tracked_allowed<T: Trace>(state: &mut WorkerState, acls: Acls<'_>, packet:
     else {
         return false;
     };
-    if entry.connection.station == REJECTED && packet.direction == Direction::Received {
+    if entry.connection.mac == REJECTED && packet.direction == Direction::Received {
         return entry.end();
     }
     let client = proxied::client_of(&entry.connection);
     let opening = Tuple { client, ..packet.first_of_flow(is_original) };
-    let stamp = entry.connection.station;
+    let stamp = entry.connection.mac;
     acls.version().is_current(stamp, opening.direction)
         || acls.judge_flow::<T>(state, &opening, Some(stamp)).allows
 }

@@ -55,7 +55,7 @@ pub(super) fn reject_received<T: Trace>(
 ) -> Verdict {
     // A flooded copy may be for another endpoint.
     let key = packet.data().first_chunk().and_then(|mac| Key::new(egress.segment, MacAddr(*mac)));
-    if key.and_then(|key| tables.stations.find(key)) != Some(egress.port) {
+    if key.and_then(|key| tables.static_macs.find(key)) != Some(egress.port) {
         return DENIED;
     }
     let sender = std::mem::replace(&mut packet.in_port, egress.port);
@@ -75,9 +75,9 @@ fn has_lost_backend(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> 
     let FlowKind::Flow { protocol: protocol::TCP, ends, flags } = FlowKind::of(packet) else {
         return false;
     };
-    let way = Target::ToService(ends.destination);
+    let direction = Target::ToService(ends.destination);
     let lookup =
-        Lookup { segment: from.segment, protocol: protocol::TCP, client: ends.source, way };
+        Lookup { segment: from.segment, protocol: protocol::TCP, client: ends.source, direction };
     flags & tcp::SYN == 0
         && from.services.is_some_and(|services| services.is_vip(ends.destination.address))
         && find_flow(state, from.id, protocol::TCP, &ends).is_some()
@@ -122,7 +122,7 @@ fn mark_flow(state: &WorkerState, tables: &Tables, port: PortId, answer: &Packet
         _ => return None,
     };
     if let Some((entry, _)) = find_flow(state, port, protocol, &ends) {
-        return (entry.connection.station != REJECTED).then(|| entry.set_mac(REJECTED));
+        return (entry.connection.mac != REJECTED).then(|| entry.set_mac(REJECTED));
     }
     let entry = flow_entry(port, protocol, &ends, REJECTED);
     let is_stored = tables.has_acl_flow_quota(port)

@@ -41,7 +41,7 @@ pub(super) fn track_flow<T: Trace>(
             return Outcome::Drop;
         }
         Some((entry, _))
-            if entry.connection.station == REJECTED
+            if entry.connection.mac == REJECTED
                 && direction == Direction::Sent
                 && flags & tcp::RST != 0 =>
         {
@@ -50,7 +50,7 @@ pub(super) fn track_flow<T: Trace>(
         // A connection that is older than the rules waits for its initiator's next segment, if that
         // may name a proxy's client.
         Some((entry, false))
-            if entry.connection.station == UNEVALUATED
+            if entry.connection.mac == UNEVALUATED
                 && direction == Direction::Sent
                 && !is_syn
                 && proxied::may_be_proxied(acls.tables, port, ends.destination.address) =>
@@ -59,7 +59,7 @@ pub(super) fn track_flow<T: Trace>(
         }
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied
         // flow stays tracked, so that a reply is not taken for a new flow.
-        Some((entry, is_original)) if !is_syn => (is_original, Some(entry.connection.station)),
+        Some((entry, is_original)) if !is_syn => (is_original, Some(entry.connection.mac)),
         // Taking this for a reply would let a server that may accept any client send to any
         // address.
         None if direction == Direction::Sent && acls.is_strict() => (true, None),
@@ -135,7 +135,7 @@ pub(super) fn continue_flow(
     let initial_direction = if is_original { direction } else { direction.opposite() };
     // A SYN never counts as a reply. Otherwise an attacker could open a connection by reversing an
     // allowed flow's tuple.
-    let continues = version.is_current(entry.connection.station, initial_direction)
+    let continues = version.is_current(entry.connection.mac, initial_direction)
         && (!is_syn(flags) || is_original && !entry.phase().is_closed());
     if continues {
         entry.update(Event::of(flags, is_original), state.tick);
@@ -196,7 +196,7 @@ pub(super) fn flow_entry(
         source: client.port,
         service: destination,
         backend: destination,
-        station: ruleset_hash,
+        mac: ruleset_hash,
         idle: IdleTimeout::of(protocol),
     }
 }
@@ -207,7 +207,7 @@ pub(super) const fn flow_lookup(
     protocol: u8,
     [client, server]: [Socket; 2],
 ) -> Lookup {
-    Lookup { segment: SegmentId(port.0), protocol, client, way: Target::ToService(server) }
+    Lookup { segment: SegmentId(port.0), protocol, client, direction: Target::ToService(server) }
 }
 
 /// A packet's likely client and server, and whether that client has sent it. A server mostly has

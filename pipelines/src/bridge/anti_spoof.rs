@@ -14,9 +14,10 @@ use crate::drops::drop;
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{layer3, layer4, split_header};
 use crate::packet::parse::MacAddresses;
+use crate::tables::SegmentFlags;
 use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
-use crate::tables::{Features, Identity, Port, Tables};
+use crate::tables::{Identity, Port, Tables};
 use crate::{bridge, drops};
 
 /// Drops a packet with a source address that is not the endpoint's own (in Ethernet, IP, ARP or
@@ -82,8 +83,7 @@ fn claims_protected_address(
     source: u64,
     packet: &Packet,
 ) -> bool {
-    let is_protected =
-        from.host.is_some_and(|host| tables.port(host.port).bars.has(Features::PROTECTS_ADDRESSES));
+    let is_protected = tables.segment_has(from.segment, SegmentFlags::PROTECTS_ADDRESSES);
     let Some(address) = claimed_address(packet).filter(|_| is_protected) else { return false };
     if from.gateway.is_some_and(|gateway| gateway.owns(address)) {
         return source != from.gateway_mac;
@@ -92,7 +92,7 @@ fn claims_protected_address(
         tables.neighbors.find(Neighbor { segment: from.segment, address: address.into() });
     let owner_key =
         owner_mac.filter(|mac| mac.to_u64() != source).and_then(|mac| Key::new(from.segment, mac));
-    owner_key.and_then(|key| tables.stations.find(key)).is_some_and(|port| port != from.id)
+    owner_key.and_then(|key| tables.static_macs.find(key)).is_some_and(|port| port != from.id)
 }
 
 /// The address whose neighbour entry a message updates. One in another VLAN claims none.

@@ -22,6 +22,7 @@ pub use crate::packet::dhcp::{
 };
 use crate::packet::headers::{layer3, layer4};
 use crate::packet::parse::MacAddresses;
+use crate::tables::SegmentFlags;
 use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Features, Tables};
@@ -46,7 +47,7 @@ pub(super) fn receive(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    let features = from.port.bars;
+    let features = from.port.features;
     if features.has(Features::STANDBY) {
         return Break(multicast::punt(state, from, from.id));
     }
@@ -112,7 +113,7 @@ fn discovery_port(
         _ => false,
     };
     let is_copied = is_needed
-        && tables.port(host).bars.has(Features::LEARNS_ADDRESSES)
+        && tables.segment_has(segment, SegmentFlags::COPIES_DISCOVERY)
         && packet.layers.are_plain()
         && packet.data().starts_with(&IPV6_GROUP_PREFIX)
         && tables.port(packet.in_port).messages.as_ref()?.admits(state.now);
@@ -149,7 +150,7 @@ fn snooped_client(
         client = MacAddr(*message.get(CHADDR_OFFSET..)?.first_chunk()?).to_u64();
     }
     let port = port_of(tables, from, client)?;
-    let is_snooped = tables.port(port).bars.has(Features::DHCP_SNOOPING);
+    let is_snooped = tables.port(port).features.has(Features::DHCP_SNOOPING);
     (is_snooped && packet.layers.kind == Kind::Ipv4).then_some(port)
 }
 
@@ -167,7 +168,7 @@ fn answer_solicitation(
         unknown_source(from, packet).filter(Ipv6Addr::is_unicast_link_local)?;
         let mac = tables.neighbors.find(Neighbor { segment: from.segment, address })?;
         let port = port_of(tables, from, mac.to_u64()).filter(|port| *port != from.id)?;
-        from.port.bars.between(tables.port(port).bars).is_none().then_some(mac)
+        from.port.isolation.between(tables.port(port).isolation).is_none().then_some(mac)
     };
     let answer = match gateway {
         Some(gateway) => Some((gateway.mac, icmpv6::ROUTER)),
@@ -189,7 +190,7 @@ fn unknown_source(from: &Origin<'_>, packet: &Packet) -> Option<Ipv6Addr> {
 }
 
 fn port_of(tables: &Tables, from: &Origin<'_>, mac: u64) -> Option<PortId> {
-    tables.stations.find(Key::of_word(from.segment, mac)?)
+    tables.static_macs.find(Key::of_word(from.segment, mac)?)
 }
 
 #[inline(always)]

@@ -4,6 +4,7 @@ use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::Egress;
 
+use crate::tables::SegmentFlags;
 use crate::tables::{Features, Port, Role, Tables};
 
 /// Whether a flood sends a peer's frame to the peer at `port`.
@@ -20,7 +21,7 @@ pub(super) fn floods_to(
 /// Whether the packets for the peer `to` may be subject to the network's rules.
 #[inline(always)]
 pub(crate) fn has_rules(tables: &Tables, segment: SegmentId, to: &Port) -> bool {
-    to.bars.has(Features::RELAYS) && is_filtered(tables, segment)
+    to.features.has(Features::SPOKE) && is_filtered(tables, segment)
 }
 
 /// Whether a packet for the peer `to` comes from another peer, and is subject to the network's rules.
@@ -34,20 +35,15 @@ pub(crate) fn needs_check(tables: &Tables, (egress, to): (Egress, &Port), packet
 /// Whether this host forwards between two ports of a network.
 #[inline(never)]
 pub(super) fn relays(tables: &Tables, segment: SegmentId, ports: [&Port; 2]) -> bool {
-    ports.into_iter().all(is_relayed_peer) && network_has(tables, segment, Features::RELAYS)
+    ports.into_iter().all(is_relayed_peer) && tables.segment_has(segment, SegmentFlags::HUB)
 }
 
 #[inline(never)]
 fn is_filtered(tables: &Tables, segment: SegmentId) -> bool {
     tables.rules.row(segment.index()).is_some_and(Option::is_some)
-        && network_has(tables, segment, Features::FILTERS_RELAYED)
+        && tables.segment_has(segment, SegmentFlags::FILTERS_RELAYED)
 }
 
 fn is_relayed_peer(port: &Port) -> bool {
-    matches!(port.role, Role::Tunnel(_)) && port.bars.has(Features::RELAYS)
-}
-
-fn network_has(tables: &Tables, segment: SegmentId, features: Features) -> bool {
-    let host = tables.segment(segment).and_then(|row| row.host.as_ref());
-    host.is_some_and(|host| tables.port(host.port).bars.has(features))
+    matches!(port.role, Role::Tunnel(_)) && port.features.has(Features::SPOKE)
 }

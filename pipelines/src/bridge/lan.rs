@@ -12,7 +12,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
 use crate::packet::parse::MacAddresses;
-use crate::tables::{Bars, Features, Tables};
+use crate::tables::{Features, Tables};
 
 /// The destination of notices: loop probes, and the locations of guests. They are never forwarded,
 /// so an endpoint cannot send one to another host.
@@ -40,7 +40,7 @@ pub(super) fn receive(
     if addresses.destination == NOTICE_GROUP.to_u64() {
         return Break(punt_notice(state, from));
     }
-    if from.port.bars.has(Features::BLOCKED) {
+    if from.port.features.has(Features::BLOCKED) {
         return drop(drops::LOOP);
     }
     if addresses.destination == BRIDGE_GROUP.to_u64() && has_other_card(tables, from) {
@@ -75,7 +75,7 @@ pub(crate) fn punt_notice(state: &WorkerState, from: &Origin<'_>) -> Verdict {
 /// Whether a flood sends a copy to a port: not to one that is blocked or down, and a BPDU only to
 /// a card.
 #[inline(always)]
-pub(super) fn passes_flood_copy(from: Bars, to: Bars, packet: &Packet) -> bool {
+pub(super) fn passes_flood_copy(from: Features, to: Features, packet: &Packet) -> bool {
     let is_bpdu = from.has(Features::CARD) && packet.data().starts_with(&BRIDGE_GROUP.0);
     !to.has(NO_FLOODS) && (!is_bpdu || to.has(Features::CARD))
 }
@@ -83,5 +83,5 @@ pub(super) fn passes_flood_copy(from: Bars, to: Bars, packet: &Packet) -> bool {
 #[cold]
 fn has_other_card(tables: &Tables, from: &Origin<'_>) -> bool {
     let mut members = tables.segment(from.segment).into_iter().flat_map(|row| row.members.iter());
-    members.any(|port| *port != from.id && tables.port(*port).bars.has(Features::CARD))
+    members.any(|port| *port != from.id && tables.port(*port).features.has(Features::CARD))
 }

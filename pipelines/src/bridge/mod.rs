@@ -23,13 +23,14 @@ use dataplane::time::Tick;
 use crate::context::origin::Origin;
 use crate::context::state::{Learning, WorkerState};
 use crate::drops;
+use crate::tables::SegmentFlags;
 
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::probe;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
-use crate::tables::{Bars, Features, Port, Role, Tables};
+use crate::tables::{Features, Port, Role, Tables};
 
 /// Handles the control frames of [guests](guest) and [cards](lan), and drops what a blocked port
 /// receives.
@@ -42,9 +43,9 @@ pub(crate) fn intercept(
     packet: &mut Packet,
 ) -> Step {
     const LAN: Features = Features::CARD.or(Features::BLOCKED);
-    if !from.port.bars.has(LAN.or(guest::SENDERS)) {
+    if !from.port.features.has(LAN.or(guest::SENDERS)) {
         Continue(())
-    } else if from.port.bars.has(LAN) {
+    } else if from.port.features.has(LAN) {
         lan::receive(state, tables, from, addresses, packet)
     } else {
         guest::receive(state, tables, from, addresses, packet)
@@ -53,10 +54,12 @@ pub(crate) fn intercept(
 
 /// Whether MAC addresses that are not configured can be behind `port`, in the network of `from`.
 pub(crate) fn learns_on(tables: &Tables, from: &Origin<'_>, port: &Port) -> bool {
-    let is_enabled = |port: &Port| port.bars.has(Features::TUNNEL_LEARNING);
-    let is_enabled_in_network = || from.host.is_some_and(|host| is_enabled(tables.port(host.port)));
+    let is_enabled = || {
+        port.features.has(Features::LEARNING_PEER)
+            || tables.segment_has(from.segment, SegmentFlags::LEARNS_FROM_PEERS)
+    };
     match port.role {
-        Role::Tunnel(_) => !from.guarded && (is_enabled(port) || is_enabled_in_network()),
+        Role::Tunnel(_) => !from.guarded && is_enabled(),
         _ => port.learns,
     }
 }
@@ -142,12 +145,12 @@ fn learn_slow<T: Trace>(
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
     let is_heddles = source == from.gateway_mac
-        || reserved::contains(key.mac()) && !from.port.bars.is_host_port();
+        || reserved::contains(key.mac()) && !from.port.isolation.is_host_port();
     let gateway_port = || match (&from.port.role, from.host) {
         (Role::Endpoint(_), Some(host)) if is_heddles => Some(host.port),
         _ => None,
     };
-    let static_port = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
+    let static_port = || tables.static_macs.find(key).filter(|_| source != from.gateway_mac);
     let owner = gateway_port().or_else(static_port)?;
     (owner != from.id).then_some((key, owner))
 }
@@ -180,7 +183,7 @@ pub fn forward<'t, T: Trace>(
                 if location.is_learned() {
                     TraceEvent::Heard(port)
                 } else {
-                    TraceEvent::Station(port)
+                    TraceEvent::StaticMac(port)
                 }
             });
             Some((port, row))
@@ -188,7 +191,7 @@ pub fn forward<'t, T: Trace>(
     match egress_port {
         Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
         Some((port, to)) => {
-            if from.port.bars.any(to.bars) {
+            if from.port.isolation.any(to.isolation) {
                 pass_or_relay::<T>(state, tables, from, to, packet)?;
             }
             Continue((Egress { port, segment: from.segment }, to))
@@ -210,7 +213,7 @@ pub fn pass<T: Trace>(
     to: &Port,
     packet: &mut Packet,
 ) -> Step {
-    if let Some(reason) = from.bars.between(to.bars) {
+    if let Some(reason) = from.isolation.between(to.isolation) {
         return Break(Verdict::Drop(reason));
     }
     mss::clamp::<T>(state, from, to, packet);
@@ -226,7 +229,7 @@ fn pass_or_relay<T: Trace>(
     to: &Port,
     packet: &mut Packet,
 ) -> Step {
-    match from.port.bars.between(to.bars) {
+    match from.port.isolation.between(to.isolation) {
         Some(drops::SPLIT_HORIZON) if hub::relays(tables, from.segment, [from.port, to]) => {}
         Some(reason) => return Break(Verdict::Drop(reason)),
         None => {}
@@ -235,58 +238,26 @@ fn pass_or_relay<T: Trace>(
     Continue(())
 }
 
-/// Whether a flood sends a copy of the packet to `port`.
+/// Whether a flood sends a copy of the packet to `port`. A hub also sends a peer's packet to the
+/// other peers.
 #[inline(always)]
-pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
-    reaches_by(tables, port, packet, |bars| passes_restrictions(tables, port, bars, packet))
-}
-
-/// Like [`reaches`], but a hub also sends a peer's packet to the other peers.
-#[inline(always)]
-pub(crate) fn reaches_or_relays(
-    tables: &Tables,
-    segment: SegmentId,
-    port: PortId,
-    packet: &Packet,
-) -> bool {
-    reaches_by(tables, port, packet, |bars| {
-        passes_or_is_relayed(tables, (segment, port), bars, packet)
-    })
+pub(crate) fn reaches(tables: &Tables, segment: SegmentId, port: PortId, packet: &Packet) -> bool {
+    let [to, from] = [port, packet.in_port].map(|port| tables.port(port));
+    let is_unrestricted = !to.isolation.any(from.isolation)
+        && !to.features.has(lan::NO_FLOODS)
+        && !from.features.has(Features::CARD);
+    port != packet.in_port
+        && (is_unrestricted || passes_restrictions(tables, segment, port, packet))
 }
 
 #[inline(never)]
-fn passes_or_is_relayed(
-    tables: &Tables,
-    (segment, port): (SegmentId, PortId),
-    bars: [Bars; 2],
-    packet: &Packet,
-) -> bool {
-    passes_restrictions(tables, port, bars, packet) || hub::floods_to(tables, segment, port, packet)
-}
-
-#[inline(always)]
-fn reaches_by(
-    tables: &Tables,
-    port: PortId,
-    packet: &Packet,
-    passes: impl FnOnce([Bars; 2]) -> bool,
-) -> bool {
-    let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
-    let is_unrestricted = !to.any(from) && !to.has(lan::NO_FLOODS) && !from.has(Features::CARD);
-    port != packet.in_port && (is_unrestricted || passes([to, from]))
-}
-
-#[inline(never)]
-fn passes_restrictions(
-    tables: &Tables,
-    port: PortId,
-    [to, from]: [Bars; 2],
-    packet: &Packet,
-) -> bool {
-    to.between(from).is_none()
-        && lan::passes_flood_copy(from, to, packet)
-        && (!to.is_host_port() && !from.is_host_port()
-            || host_port::passes_flood_copy(tables, port, packet))
+fn passes_restrictions(tables: &Tables, segment: SegmentId, port: PortId, packet: &Packet) -> bool {
+    let [to, from] = [port, packet.in_port].map(|port| tables.port(port));
+    let passes = to.isolation.between(from.isolation).is_none()
+        && lan::passes_flood_copy(from.features, to.features, packet)
+        && (!to.isolation.is_host_port() && !from.isolation.is_host_port()
+            || host_port::passes_flood_copy(tables, port, packet));
+    passes || hub::floods_to(tables, segment, port, packet)
 }
 
 /// The packed result of an FDB lookup: the port in the upper 16 bits, and in the lower 16 the
@@ -307,7 +278,7 @@ impl Location {
         ageing: u32,
         key: Key,
     ) -> Option<Self> {
-        if let Some(port) = tables.stations.find(key) {
+        if let Some(port) = tables.static_macs.find(key) {
             return Some(Self(u32::from(port.0) << 16));
         }
         let Entry { port, generation } = fdb.lookup(key, now, ageing)?;

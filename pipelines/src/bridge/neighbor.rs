@@ -78,7 +78,7 @@ fn answer_request<T: Trace>(
 /// to answer itself. Requests of the host's kernel are always answered, since they do not reach
 /// peers.
 fn may_differ(tables: &Tables, from: &Origin<'_>, mac: MacAddr) -> bool {
-    let owner = || tables.stations.find(Key::new(from.segment, mac)?);
+    let owner = || tables.static_macs.find(Key::new(from.segment, mac)?);
     from.port.learns
         && owner().is_some_and(|port| super::learns_on(tables, from, tables.port(port)))
 }

@@ -49,7 +49,7 @@ fn accept_tagged<T: Trace>(
 ) -> Step {
     parse::complete(packet)?;
     match vlan::Tag::outermost(packet.data()).map_or(0, vlan::Tag::vid) {
-        0 if from.port.bars.has(Features::KEEPS_PRIORITY_TAG) => Continue(()),
+        0 if from.port.features.has(Features::KEEPS_PRIORITY_TAG) => Continue(()),
         0 => untag::<T>(state, from.segment, packet),
         number if from.port.vlan.is_some_and(|vid| vid.number() == number) => drop(drops::OWN_VLAN),
         _ => Continue(()),

@@ -51,7 +51,7 @@ fn parse_and_prefetch(
     };
     let addresses = MacAddresses::of(header);
     if let Some(key) = Key::of_word(from.segment, addresses.destination) {
-        tables.stations.prefetch(key);
+        tables.static_macs.prefetch(key);
         // Ports with MAC learning off use only the static FDB, so they need no prefetch of the
         // learned one.
         if from.port.learns {

@@ -41,7 +41,7 @@ pub struct Origin<'t> {
     /// The segment's load-balanced services.
     pub services: Option<&'t Services>,
     /// Whether packets must arrive encrypted.
-    pub sealed: bool,
+    pub encrypted: bool,
     /// The length of the outer headers, in bytes.
     pub outer: u8,
     /// The port that physically received the packets. For tunnelled packets it is the underlay
@@ -126,7 +126,7 @@ impl<'t> Origin<'t> {
             unknown_neighbor: segment_row.and_then(|row| row.unknown_neighbor),
             guarded: segment_row.is_some_and(|row| row.guarded),
             services: segment_row.and_then(|row| row.services.as_deref()),
-            sealed: port.role.encrypts(segment),
+            encrypted: port.role.encrypts(segment),
             outer,
             receiving_port,
             origin_key,

@@ -73,7 +73,10 @@ fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
         let sender = IpAddr::from(source.address);
         match tables.host.route(source.address) {
             Some((subnet, _)) => subnet.gateway != Some(sender),
-            None => tables.exit.as_ref().is_some_and(|exit| exit.addresses.contains(&sender)),
+            None => tables
+                .shared_link
+                .as_ref()
+                .is_some_and(|shared_link| shared_link.addresses.contains(&sender)),
         }
     })
 }
@@ -83,14 +86,14 @@ pub fn leave<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    exit: &KernelEgress,
+    shared_link: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
     if is_on_link(tables, from, packet) {
         return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
     }
-    let egress = Egress { port: exit.port, segment: exit.segment };
-    forward::<T>(state, tables, from, egress, [exit.station, exit.next_hop], packet)
+    let egress = Egress { port: shared_link.port, segment: shared_link.segment };
+    forward::<T>(state, tables, from, egress, [shared_link.mac, shared_link.next_hop], packet)
 }
 
 #[inline(always)]

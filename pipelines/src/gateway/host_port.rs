@@ -57,13 +57,13 @@ fn route_kernel_frame<T: Trace>(
     let is_from_kernel = addresses.source == from.gateway_mac;
     let peer = Entry::of_peer(from);
     match peer {
-        None if is_from_kernel && from.port.bars.is_host_port() => {
+        None if is_from_kernel && from.port.isolation.is_host_port() => {
             forward_from_kernel::<T>(state, tables, from, addresses, packet)
         }
         Some(peer) if is_from_kernel && !addresses.is_to_group() => {
             let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
             too_big::answer::<T>(state, from, (egress, to), packet)?;
-            if to.bars.is_host_port() {
+            if to.isolation.is_host_port() {
                 return Break(Verdict::Drop(drops::HAIRPIN));
             }
             return_path::track_request::<T>(state, tables, from, peer, packet)?;
@@ -134,7 +134,7 @@ fn forward_from_kernel<T: Trace>(
 /// network.
 pub(crate) fn allows_remote_kernel(tables: &Tables, from: &Origin<'_>) -> bool {
     let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
-    routes.is_some_and(|routes| routes.lead_out)
+    routes.is_some_and(|routes| routes.has_egress)
 }
 
 fn set_gateway_mac(

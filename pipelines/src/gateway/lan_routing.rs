@@ -11,6 +11,7 @@ use crate::drops::{self, drop};
 use crate::nat::published::find_endpoint;
 use crate::packet::address::{Address, is_routable};
 use crate::packet::rewrite::Ends;
+use crate::tables::SegmentFlags;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Features, Role, Tables};
 
@@ -24,7 +25,7 @@ pub(super) fn check_port(tables: &Tables, from: &Origin<'_>, packet: &Packet) ->
 /// for that peer to route.
 pub(super) fn check_for_kernel(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Step {
     let has_peer_lans = matches!(from.port.role, Role::Tunnel(_))
-        && from.host.is_some_and(|host| tables.port(host.port).bars.has(Features::TUNNEL_LEARNING));
+        && tables.segment_has(from.segment, SegmentFlags::LEARNS_FROM_PEERS);
     let leaves_network = |ends: Ends| {
         let destination = ends.destination.address.into();
         let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
@@ -41,7 +42,7 @@ pub(super) fn check_for_kernel(tables: &Tables, from: &Origin<'_>, packet: &Pack
 
 #[inline(always)]
 fn is_unrouted_card(from: &Origin<'_>) -> bool {
-    from.port.bars.has(Features::CARD) && !from.port.bars.has(Features::ROUTES_LAN)
+    from.port.features.has(Features::CARD) && !from.port.features.has(Features::ROUTES_LAN)
 }
 
 /// Passes only the packets of a service's backend, and of an endpoint that is configured at the
@@ -53,7 +54,9 @@ fn check_sender(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Step {
             find_endpoint(tables, Neighbor { segment: from.segment, address: source.address });
         match endpoint {
             Some((mac, port)) => port == from.id && packet.data().get(6..12) == Some(&mac.0),
-            None => from.port.bars.has(Features::CARD) && is_backend(tables, from, source.address),
+            None => {
+                from.port.features.has(Features::CARD) && is_backend(tables, from, source.address)
+            }
         }
     };
     if Ends::of_addresses(packet).is_some_and(is_listed) {

@@ -50,7 +50,7 @@ pub fn answer<T: Trace>(
     let Some(gateway) = from.gateway else { return Continue(()) };
     // ARP and ND from a host port are left to the kernel, which answers for the gateway's addresses
     // there.
-    if !is_for_gateway && from.port.bars.is_host_port() {
+    if !is_for_gateway && from.port.isolation.is_host_port() {
         return Continue(());
     }
     if is_for_gateway && has_bad_checksum(gateway, packet) {
@@ -103,8 +103,8 @@ fn receive<T: Trace>(
     };
     let Some(address) = destination else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
     let is_ip = packet.layers.kind != Kind::Arp;
-    let exit = tables.exit.as_deref();
-    let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
+    let shared_link = tables.shared_link.as_deref();
+    let is_from_host = shared_link.is_some_and(|shared_link| shared_link.segment == from.segment);
     if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
         lan_routing::check_for_kernel(tables, from, packet)?;
         return Break(bridge::host_port::send_to_kernel::<T>(state, tables, from, packet));
@@ -112,8 +112,9 @@ fn receive<T: Trace>(
     if gateway.owns(address) {
         if is_from_host {
             snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
-        } else if let Some(exit) = exit.filter(|_| host::takes(tables, from, packet)) {
-            host::leave::<T>(state, tables, from, exit, packet)?;
+        } else if let Some(shared_link) = shared_link.filter(|_| host::takes(tables, from, packet))
+        {
+            host::leave::<T>(state, tables, from, shared_link, packet)?;
         }
         if reply_fragment(gateway, packet).is_some() {
             state.trace::<T>(|| TraceEvent::Answered(Kind::Ipv6));

@@ -55,14 +55,18 @@ pub fn pass<T: Trace>(
             }
             send_icmp_error(state, IcmpCause::NoHost, packet)
         }
-        None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
-            Some(exit) => {
+        None => match tables
+            .shared_link
+            .as_deref()
+            .filter(|shared_link| routes.has_egress && shared_link.has_egress())
+        {
+            Some(shared_link) => {
                 lan_routing::check_port(tables, from, packet)?;
                 if !host::is_routed_back(tables, from, packet) {
-                    return snat::leave::<T>(state, tables, from, exit, packet);
+                    return snat::leave::<T>(state, tables, from, shared_link, packet);
                 }
-                snat::snat_if_needed::<T>(state, tables, from, exit, packet)?;
-                host::leave::<T>(state, tables, from, exit, packet)
+                snat::snat_if_needed::<T>(state, tables, from, shared_link, packet)?;
+                host::leave::<T>(state, tables, from, shared_link, packet)
             }
             None => send_icmp_error(state, IcmpCause::NoRoute, packet),
         },
@@ -95,7 +99,7 @@ fn forward_routed<T: Trace>(
     }
     let to = tables.port(port);
     let egress = Egress { port, segment: from.segment };
-    if from.port.bars.any(to.bars) {
+    if from.port.isolation.any(to.isolation) {
         bridge::pass::<T>(state, from.port, to, packet)?;
     }
     too_big::answer::<T>(state, from, (egress, to), packet)?;

@@ -102,7 +102,7 @@ fn usable_gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
     // Peers and the host's kernel own the gateway's address too, and a kernel discards packets from
     // its own address.
     let sender_has_gateway_address =
-        matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
+        matches!(from.port.role, Role::Tunnel(_)) || from.port.isolation.is_host_port();
     from.gateway.filter(|_| !sender_has_gateway_address)
 }
 

@@ -55,7 +55,7 @@ pub(super) fn locate_received_esp(tables: &Tables, packet: &Packet) -> Option<Es
     let port = tables.port(packet.in_port);
     let Role::Underlay(underlay) = &port.role else { return None };
     match locate_esp(underlay.address, packet) {
-        None if port.bars.has(Features::ANY_ADDRESS) => locate_at_any_address(packet),
+        None if port.features.has(Features::ANY_ADDRESS) => locate_at_any_address(packet),
         offsets => offsets,
     }
 }

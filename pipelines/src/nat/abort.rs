@@ -50,7 +50,7 @@ pub(super) fn ended_connection(
     from: &Origin<'_>,
     lookup: &Lookup,
 ) -> Option<Connection> {
-    let Target::FromBackend(socket) = lookup.way else { return None };
+    let Target::FromBackend(socket) = lookup.direction else { return None };
     let sender = Listener { protocol: lookup.protocol, socket };
     let is_backend = from.services?.has_backend(sender);
     // Skip senders that neither are nor recently were backends: offload ignores their ports, and
@@ -111,7 +111,8 @@ pub fn probes<'a>(
 ) -> impl Iterator<Item = Probe> + 'a {
     ended.iter().flat_map(move |(connection, phase)| {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
-        let request_lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let request_lookup =
+            Lookup { segment, protocol, client, direction: Target::ToService(service) };
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.is_client_snat(connection) {
@@ -136,7 +137,7 @@ pub fn probes<'a>(
                     backend_syn(tables, segment, None, [source, backend])
                 }
                 None => return [None, None],
-                Some(client_mac) if client_mac == connection.station => {
+                Some(client_mac) if client_mac == connection.mac => {
                     let hairpin_source = Socket { address: service.address, ..source };
                     backend_syn(tables, segment, None, [hairpin_source, backend])
                 }
@@ -147,7 +148,7 @@ pub fn probes<'a>(
             // The client's SYN-ACK is built as the backend's reply, so the pipeline translates it.
             // It is skipped if the backend has sent a FIN.
             let frame = build_syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
-            let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
+            let client_probe = frame.filter(|_| *phase != Phase::BackendFin);
             [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
         });
         probes.into_iter().flatten().flatten()

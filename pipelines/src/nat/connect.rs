@@ -45,12 +45,12 @@ pub(crate) fn find_or_create<'s>(
     let entry = state.find(lookup).filter(|entry| {
         // A SYN on an existing tuple keeps its backend only if that still accepts new connections.
         // Otherwise retransmitted SYNs would keep a half-open connection on a dead backend forever.
-        let reuses_entry = event != Event::Asked
+        let reuses_entry = event != Event::Syn
             || service().is_some_and(|service| service.accepts_new(&entry.connection));
         reuses_entry || !entry.end()
     });
     if let Some(entry) = entry {
-        if event == Event::Asked && entry.phase().is_closed() {
+        if event == Event::Syn && entry.phase().is_closed() {
             count_reopened(state, request.tables, &entry.connection);
         }
         entry.update(event, state.tick);
@@ -59,7 +59,7 @@ pub(crate) fn find_or_create<'s>(
         }
         return Continue(Some(entry.connection));
     }
-    let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Asked;
+    let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Syn;
     // With direct routing, the connection may have gone on through another host. If its backend is
     // gone, the next one resets it.
     if is_mid_stream
@@ -93,7 +93,7 @@ pub(super) fn end_needless_remapping(
     lookup: &Lookup,
     event: Event,
 ) {
-    if event == Event::Asked
+    if event == Event::Syn
         && let Some(sender) = &from.port.identity
     {
         end_if_own_port_is_free(state, sender, *lookup);
@@ -106,7 +106,7 @@ fn end_if_own_port_is_free(state: &WorkerState, sender: &Identity, lookup: Looku
     let connections = &state.connections;
     let Some(entry) = connections.find_near(state.hint, &lookup, state.tick) else { return };
     let Connection { client, source, backend, .. } = entry.connection;
-    let own_reply = Lookup { way: Target::FromBackend(backend), ..lookup };
+    let own_reply = Lookup { direction: Target::FromBackend(backend), ..lookup };
     if source != client.port
         && entry.phase().is_closed()
         && sender.owns(client.address.into())
@@ -139,7 +139,7 @@ pub fn track_open_connection(
         source: client.port,
         service: server,
         backend: service.backend_socket(backend, server.port),
-        station: backend.station,
+        mac: backend.mac,
         idle: service.settings().idle,
     };
     connections.insert_established(&connection, now);
@@ -154,13 +154,14 @@ fn create_connection(
     Request { tables, lookup, event, backend_mac, next_hop }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
-    let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {
+    let Lookup { segment, protocol, client, direction: Target::ToService(listener) } = *lookup
+    else {
         return Continue(None);
     };
     probe::refuse_new_entry()?;
     // An open connection without an entry finds its backend again only among all backends. Any
     // other one would reset it.
-    let is_mid_stream = protocol == protocol::TCP && event != Event::Asked;
+    let is_mid_stream = protocol == protocol::TCP && event != Event::Syn;
     if is_mid_stream && backend_mac.is_none() && tables.is_incomplete(segment) {
         return Break(Verdict::Drop(drops::AWAITING_RECORDS));
     }
@@ -182,7 +183,7 @@ fn create_connection(
             source: client.port,
             service: listener,
             backend: service.backend_socket(backend, listener.port),
-            station: mac,
+            mac,
             idle: settings.idle,
         };
         let inserted =
@@ -226,8 +227,9 @@ pub(super) fn last_backend(
     request: &Lookup,
 ) -> Option<Socket> {
     service.settings().affinity?;
-    let Target::ToService(listener) = request.way else { return None };
-    let shared = Lookup { way: Target::ToService(affinity_socket(service, listener)), ..*request };
+    let Target::ToService(listener) = request.direction else { return None };
+    let shared =
+        Lookup { direction: Target::ToService(affinity_socket(service, listener)), ..*request };
     state.connections.last(&shared, state.tick)
 }
 
@@ -238,8 +240,8 @@ pub fn prolong_affinities(connections: &Table, tables: &Tables, now: Tick) {
         let Connection { segment, protocol, client, .. } = connection;
         let service = tables.lan(segment).and_then(|_| tables.service_of(&connection));
         if let Some(service) = service.filter(|service| service.settings().affinity.is_some()) {
-            let way = Target::ToService(affinity_socket(service, connection.service));
-            connections.prolong_affinity(&Lookup { segment, protocol, client, way }, now);
+            let direction = Target::ToService(affinity_socket(service, connection.service));
+            connections.prolong_affinity(&Lookup { segment, protocol, client, direction }, now);
         }
     }
 }

@@ -113,7 +113,7 @@ pub(crate) fn translate<T: Trace>(
         let endpoint = Neighbor { segment: from.segment, address: backend.address };
         let backend_mac = tables.neighbors.find(endpoint);
         let backend_mac = backend_mac.filter(|_| tables.has_client_next_hop(&connection));
-        l2.destination = backend_mac.unwrap_or(connection.station);
+        l2.destination = backend_mac.unwrap_or(connection.mac);
     } else if ends != error.addrs {
         l2.source = MacAddr::from_u64(from.gateway_mac);
     }
@@ -135,7 +135,8 @@ pub(crate) fn forward_external<T: Trace>(
     let Ends { source: service, destination: client } = error.inner_tuple;
     let protocol = error.inner.protocol;
     let frontend = Frontend::at(protocol, service);
-    let lookup_in = |segment| Lookup { segment, protocol, client, way: Target::ToService(service) };
+    let lookup_in =
+        |segment| Lookup { segment, protocol, client, direction: Target::ToService(service) };
     let segment = published::network_of(state, published, frontend, from, lookup_in);
     let Some(segment) = segment.filter(|_| tables.is_entry(service.address)) else {
         return Continue(());
@@ -175,7 +176,7 @@ fn relay_to_client(
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination: service } = error.inner_tuple;
     match find_connection(state, from.segment, error, client, Target::ToService(service)) {
-        Some(connection) => published::send_external(tables, from, connection.station, packet),
+        Some(connection) => published::send_external(tables, from, connection.mac, packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
     }
 }
@@ -238,6 +239,11 @@ fn find_connection(
     entry.map(|entry| entry.connection)
 }
 
-const fn lookup_of(segment: SegmentId, error: &IcmpError, client: Socket, way: Target) -> Lookup {
-    Lookup { segment, protocol: error.inner.protocol, client, way }
+const fn lookup_of(
+    segment: SegmentId,
+    error: &IcmpError,
+    client: Socket,
+    direction: Target,
+) -> Lookup {
+    Lookup { segment, protocol: error.inner.protocol, client, direction }
 }

@@ -45,7 +45,7 @@ pub(super) fn inspect_reply(
     packet: &mut Packet,
 ) -> Step {
     let is_control = connection.backend.port == FTP_PORT && connection.protocol == protocol::TCP;
-    if is_control && connection.station.to_u64() == from.gateway_mac {
+    if is_control && connection.mac.to_u64() == from.gateway_mac {
         probe::refuse_new_entry()?;
         expect_data_connection(state, from, connection, packet);
     }
@@ -79,8 +79,8 @@ pub(crate) fn open_data_connection<T: Trace>(
     let source = Socket { port: connection.source, ..connection.client };
     let ends = Ends { source, destination: connection.backend };
     apply_translation::<T>(state, &connection, flow, ends, packet);
-    set_macs(packet, [MacAddr::from_u64(addresses.source), connection.station]);
-    Continue(Some(MacAddresses { destination: connection.station.to_u64(), ..addresses }))
+    set_macs(packet, [MacAddr::from_u64(addresses.source), connection.mac]);
+    Continue(Some(MacAddresses { destination: connection.mac.to_u64(), ..addresses }))
 }
 
 fn find_expected(
@@ -88,7 +88,7 @@ fn find_expected(
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<(Flow, Connection)> {
-    let flow = Flow::of(packet).filter(|flow| Event::of(flow.tcp_flags, true) == Event::Asked)?;
+    let flow = Flow::of(packet).filter(|flow| Event::of(flow.tcp_flags, true) == Event::Syn)?;
     let Ends { source: client, destination } = flow.tuple;
     let service = from.services?.ftp_service(flow.protocol(), destination)?;
     let lookup = flow.ct_key(from.segment, client, Target::ToService(destination));
@@ -100,7 +100,7 @@ fn find_expected(
         source: client.port,
         service: destination,
         backend: Socket { port: destination.port, ..backend.socket },
-        station: backend.station,
+        mac: backend.mac,
         idle: service.settings().idle,
     };
     Some((flow, connection))

@@ -62,7 +62,7 @@ pub(super) fn forward_request<T: Trace>(
     let sender = MacAddr::from_u64(addresses.source);
     let has_external_client = !tables.is_endpoint(from.segment, connection.client.address);
     if has_external_client
-        && connection.station != sender
+        && connection.mac != sender
         && let Some(entry) = find_again(state, connection)
     {
         state.connections.set_next_hop(&entry, sender);
@@ -176,12 +176,12 @@ fn needs_snat(
 /// which the hash selects the backend again.
 #[inline(always)]
 fn infer_backend_events(state: &WorkerState, entry: &Found<'_>, flow: &Flow) {
-    let is_syn = Event::of(flow.tcp_flags, true) == Event::Asked;
+    let is_syn = Event::of(flow.tcp_flags, true) == Event::Syn;
     match entry.phase() {
         Phase::Opening if is_syn || entry.age(state.tick) >= MIN_ADOPTED_SECONDS => {
-            entry.update(Event::Accepted, state.tick);
+            entry.update(Event::SynAck, state.tick);
         }
-        Phase::ClientDone => entry.update(Event::BackendDone, state.tick),
+        Phase::ClientFin => entry.update(Event::BackendFin, state.tick),
         _ => {}
     }
 }
@@ -220,11 +220,11 @@ pub(super) fn send_to_client<T: Trace>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    if connection.station.to_u64() == from.gateway_mac {
-        set_macs(packet, [RELAY_MAC, connection.station]);
+    if connection.mac.to_u64() == from.gateway_mac {
+        set_macs(packet, [RELAY_MAC, connection.mac]);
         return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
     }
-    send(state, tables, from, connection.station, addresses, packet)
+    send(state, tables, from, connection.mac, addresses, packet)
 }
 
 /// Sends an ICMP error from the gateway to an external backend.

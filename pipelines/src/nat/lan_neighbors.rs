@@ -48,7 +48,7 @@ fn handle_neighbor_message<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    if !from.port.bars.has(Features::CARD) || !packet.layers.are_plain() {
+    if !from.port.features.has(Features::CARD) || !packet.layers.are_plain() {
         return Continue(());
     }
     let is_usable = |mac: &MacAddr| !mac.is_group() && mac.to_u64() != from.gateway_mac;
@@ -58,7 +58,7 @@ fn handle_neighbor_message<T: Trace>(
     let is_held_vip = |address: Address| {
         from.services.is_some_and(|services| services.is_vip(address)) && !lan.is_standby(address)
     };
-    let Some(mac) = lan.bridge_mac().filter(|_| from.port.bars.is_host_port()) else {
+    let Some(mac) = lan.bridge_mac().filter(|_| from.port.isolation.is_host_port()) else {
         return Continue(());
     };
     if !neighbor::target_address(packet).is_some_and(is_held_vip) {
@@ -97,7 +97,7 @@ fn announced_neighbor(packet: &Packet) -> Option<(Address, MacAddr)> {
 /// Whether a port leads to a named bridge.
 #[inline(always)]
 pub(crate) fn is_bridge_port(port: &Port) -> bool {
-    port.bars.is_host_port() && port.learns
+    port.isolation.is_host_port() && port.learns
 }
 
 /// The egress step towards a named bridge, which must not get frames from its own address.

@@ -90,11 +90,11 @@ fn send_to_client<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    &Connection { segment, client, station, .. }: &Connection,
+    &Connection { segment, client, mac, .. }: &Connection,
     packet: &mut Packet,
 ) -> Verdict {
     let endpoint = tables.neighbors.find(Neighbor { segment, address: client.address });
-    send::<T>(state, tables, from, (segment, endpoint.unwrap_or(station)), packet)
+    send::<T>(state, tables, from, (segment, endpoint.unwrap_or(mac)), packet)
 }
 
 /// Sends a frame from the gateway of another network than the ingress port's.

@@ -27,7 +27,7 @@ pub fn prefetch(
     state.hashes.clear();
     state.hashes.extend(packets.iter().zip(addresses).map(|(packet, addresses)| {
         let lookup = conntrack_key(from, packet, addresses.destination == from.gateway_mac);
-        let may_exist = |lookup: &Lookup| match lookup.way {
+        let may_exist = |lookup: &Lookup| match lookup.direction {
             Target::ToService(_) => true,
             Target::FromBackend(backend) => backend_ports.may_contain(backend.port),
         };
@@ -58,5 +58,5 @@ fn conntrack_key(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option
     } else {
         (destination, Target::FromBackend(source))
     };
-    Some(Lookup { segment: from.segment, protocol: layers.protocol, client, way: target })
+    Some(Lookup { segment: from.segment, protocol: layers.protocol, client, direction: target })
 }

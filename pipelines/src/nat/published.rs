@@ -40,6 +40,7 @@ use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
 use crate::packet::proxy_option::ProxyOption;
 use crate::packet::rewrite::{Ends, rewrite};
+use crate::tables::SegmentFlags;
 use crate::tables::conntrack::{Connection, Event, Lookup, Target};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
@@ -150,10 +151,8 @@ pub(crate) fn load_balance<T: Trace>(
 /// On the way to a network's own TAP, the kernel masquerades such a client instead.
 #[inline(always)]
 fn claims_endpoint(tables: &Tables, from: &Origin<'_>, client: Neighbor) -> bool {
-    let host_stack = tables.segment(client.segment).and_then(|row| row.host.as_ref());
-    host_stack.is_some_and(|host| {
-        tables.port(host.port).bars.has(crate::tables::Features::IDENTIFIES_CLIENTS)
-    }) && !from.port.bars.is_host_port()
+    tables.segment_has(client.segment, SegmentFlags::IDENTIFIES_CLIENTS)
+        && !from.port.isolation.is_host_port()
         && tables.neighbors.find(client).is_some()
 }
 
@@ -226,7 +225,7 @@ pub(crate) fn is_relayed(from: &Origin<'_>, addresses: MacAddresses) -> bool {
 
 pub(crate) fn find_endpoint(tables: &Tables, neighbor: Neighbor) -> Option<(MacAddr, PortId)> {
     let mac = tables.neighbors.find(neighbor)?;
-    Some((mac, tables.stations.find(Key::new(neighbor.segment, mac)?)?))
+    Some((mac, tables.static_macs.find(Key::new(neighbor.segment, mac)?)?))
 }
 
 /// Handles a frame that a peer sends from [`RELAY_MAC`]: an external client's packet for a local
@@ -249,13 +248,13 @@ pub(crate) fn receive_relayed<T: Trace>(
             // client may not answer this host's own reset probe.
             let ended_entry = state.connections.find_ended(&lookup, state.tick);
             return match ended_entry.filter(|_| flow.tcp_flags & tcp::RST != 0) {
-                Some((connection, _)) => send_external(tables, from, connection.station, packet),
+                Some((connection, _)) => send_external(tables, from, connection.mac, packet),
                 None => Break(Verdict::Drop(drops::NO_BACKEND)),
             };
         };
         entry.update(Event::of(flow.tcp_flags, false), state.tick);
         ftp::inspect_reply(state, from, &entry.connection, packet)?;
-        return send_external(tables, from, entry.connection.station, packet);
+        return send_external(tables, from, entry.connection.mac, packet);
     }
     let frontend = Frontend::at(flow.protocol(), destination);
     let lookup = flow.ct_key(from.segment, source, Target::ToService(destination));
@@ -267,13 +266,13 @@ pub(crate) fn receive_relayed<T: Trace>(
         state,
         || services.published(frontend),
         request,
-        |backend| (backend.station == chosen_mac).then_some(chosen_mac),
+        |backend| (backend.mac == chosen_mac).then_some(chosen_mac),
     );
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
         // The entry may know of a new port before this host does. Unlike a rejection, a drop makes
         // the client try again.
-        let is_opening = flow.protocol() != protocol::TCP || event == Event::Asked;
+        let is_opening = flow.protocol() != protocol::TCP || event == Event::Syn;
         if is_opening && services.published(frontend).is_none() {
             return Break(Verdict::Drop(drops::NO_BACKEND));
         }
@@ -283,8 +282,8 @@ pub(crate) fn receive_relayed<T: Trace>(
     let client = client_snat::source_for_backend(state, tables, &connection, event)?;
     let tuple = Ends { source: client, destination: connection.backend };
     apply_translation::<T>(state, &connection, flow, tuple, packet);
-    set_macs(packet, [MacAddr::from_u64(from.gateway_mac), connection.station]);
-    Continue(MacAddresses { destination: connection.station.to_u64(), ..addresses })
+    set_macs(packet, [MacAddr::from_u64(from.gateway_mac), connection.mac]);
+    Continue(MacAddresses { destination: connection.mac.to_u64(), ..addresses })
 }
 
 /// Translates a backend's reply to an external client, and sends it towards the host that the
@@ -325,15 +324,15 @@ fn reply_path(
     let external_path =
         |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
     if tables.is_entry(entry) {
-        if connection.station.to_u64() == from.gateway_mac {
+        if connection.mac.to_u64() == from.gateway_mac {
             let port = tables.host_port(from.segment)?;
-            return Some((Egress { port, segment: from.segment }, connection.station));
+            return Some((Egress { port, segment: from.segment }, connection.mac));
         }
-        return match kernel_egress(tables, connection.station) {
+        return match kernel_egress(tables, connection.mac) {
             Some(KernelEgress { port, segment, next_hop, .. }) => {
                 Some((Egress { port: *port, segment: *segment }, *next_hop))
             }
-            None => external_path(tables.published.as_ref()?.underlay, connection.station),
+            None => external_path(tables.published.as_ref()?.underlay, connection.mac),
         };
     }
     // Direct server return cannot reach a client that runs on the ingress host or came through that
@@ -380,7 +379,10 @@ fn send_on_path(
 /// The link to the host's kernel, if a reply to next hop `mac` must use it: `mac` is the kernel's,
 /// or the underlay no longer uses AF_XDP.
 fn kernel_egress(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
-    tables.exit.as_deref().filter(|exit| exit.next_hop == mac || tables.host.takes_all_replies)
+    tables
+        .shared_link
+        .as_deref()
+        .filter(|shared_link| shared_link.next_hop == mac || tables.host.takes_all_replies)
 }
 
 /// Sends a reply to the host's kernel, or out by the underlay.
@@ -393,13 +395,13 @@ pub(crate) fn send_external(
     if next_hop.to_u64() == from.gateway_mac {
         return Break(via_kernel::reply_from_vip(tables, from.segment, packet));
     }
-    if let Some(exit) = kernel_egress(tables, next_hop) {
-        return Break(via_kernel::leave(tables, exit, packet));
+    if let Some(shared_link) = kernel_egress(tables, next_hop) {
+        return Break(via_kernel::leave(tables, shared_link, packet));
     }
     let Some(published) = &tables.published else {
         return Break(Verdict::Drop(drops::STALE_EGRESS));
     };
-    set_macs(packet, [published.station, next_hop]);
+    set_macs(packet, [published.mac, next_hop]);
     // The reply leaves the overlay, so its egress has no segment.
     Break(Verdict::Forward(Egress { port: published.underlay, segment: SegmentId::NONE }))
 }

@@ -35,7 +35,7 @@ impl KernelEgress {
     /// networks share.
     fn adjacency(&self) -> Adjacency {
         let egress = Egress { port: self.port, segment: self.segment };
-        Adjacency { macs: [self.station, self.next_hop], egress, is_flooded: false }
+        Adjacency { macs: [self.mac, self.next_hop], egress, is_flooded: false }
     }
 }
 
@@ -103,14 +103,14 @@ pub fn leave<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    exit: &KernelEgress,
+    shared_link: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
     match SnatPacketKind::of(packet) {
         SnatPacketKind::Flow(flow, fragment) => {
-            let connection = find_or_create(state, tables, from, exit, flow, packet)?;
+            let connection = find_or_create(state, tables, from, shared_link, flow, packet)?;
             state.connections.track_address(&connection, state.tick);
-            let adjacency = exit.adjacency();
+            let adjacency = shared_link.adjacency();
             enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { source: connection.service, ..flow.tuple };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
@@ -125,7 +125,7 @@ pub fn leave<T: Trace>(
             let snat_socket = connection.service;
             let outer = Ends { source: Socket { port: 0, ..snat_socket }, ..error.addrs };
             error.rewrite(packet, &outer, &Ends { destination: snat_socket, ..error.inner_tuple });
-            forward_to(&exit.adjacency(), packet)
+            forward_to(&shared_link.adjacency(), packet)
         }
     }
 }
@@ -137,7 +137,7 @@ pub(crate) fn snat_if_needed<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    exit: &KernelEgress,
+    shared_link: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
     let needs_snat = match SnatPacketKind::of(packet) {
@@ -156,7 +156,7 @@ pub(crate) fn snat_if_needed<T: Trace>(
             None => match_outbound_error(state, from, packet).is_some(),
         },
     };
-    if needs_snat { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
+    if needs_snat { leave::<T>(state, tables, from, shared_link, packet) } else { Continue(()) }
 }
 
 #[inline(always)]
@@ -164,7 +164,7 @@ fn find_or_create(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    exit: &KernelEgress,
+    shared_link: &KernelEgress,
     flow: Flow,
     packet: &Packet,
 ) -> Step<Connection> {
@@ -179,7 +179,7 @@ fn find_or_create(
         return Continue(entry.connection);
     }
     probe::refuse_new_entry()?;
-    let snat_source = exit.snat_address(packet.layers.kind);
+    let snat_source = shared_link.snat_address(packet.layers.kind);
     let Some(service) = snat_source.filter(|_| !mimics_tunnel_packet(tables, protocol, remote))
     else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
@@ -295,11 +295,11 @@ fn endpoint_adjacency<T: Trace>(
     connection: &Connection,
     packet: &mut Packet,
 ) -> Step<Adjacency> {
-    let Connection { segment, station: mac, .. } = *connection;
+    let Connection { segment, mac, .. } = *connection;
     let row = tables.segment(segment);
     let gateway = row.and_then(|row| row.gateway.as_ref());
     let port = Key::new(segment, mac).and_then(|key| {
-        tables.stations.find(key).or_else(|| {
+        tables.static_macs.find(key).or_else(|| {
             let entry = state.fdb.lookup(key, state.tick, row?.ageing)?;
             (tables.port(entry.port).generation == entry.generation).then_some(entry.port)
         })

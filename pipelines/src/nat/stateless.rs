@@ -16,7 +16,8 @@ pub(super) fn hashed_backend<'t>(
     tables: &'t Tables,
     request: &Lookup,
 ) -> Option<&'t ExternalBackend> {
-    let Lookup { segment, protocol, client, way: Target::ToService(socket) } = *request else {
+    let Lookup { segment, protocol, client, direction: Target::ToService(socket) } = *request
+    else {
         return None;
     };
     let services = tables.segment(segment)?.services.as_deref()?;

@@ -240,13 +240,13 @@ fn translate_request<T: Trace>(
         // Skip a backend that is the sender itself at another of its IP addresses: hairpin NAT
         // works only if client and backend address match.
         let is_other_address =
-            is_source_mac(backend.station) && backend.socket.address != client.address;
+            is_source_mac(backend.mac) && backend.socket.address != client.address;
         match lan {
             Some(lan) if is_other_address && lan.backend(backend.socket.address).is_none() => None,
             Some(_) if !tables.is_endpoint(from.segment, client.address) => {
                 Some(MacAddr::from_u64(addresses.source))
             }
-            _ => (!is_other_address).then_some(backend.station),
+            _ => (!is_other_address).then_some(backend.mac),
         }
     });
     let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
@@ -270,7 +270,7 @@ fn translate_request<T: Trace>(
             return Continue(next);
         }
     }
-    let Connection { source, service, backend, station: mac, .. } = connection;
+    let Connection { source, service, backend, mac, .. } = connection;
     // A hairpinned packet needs SNAT, since a host discards packets from its own address.
     let source_ip = if is_source_mac(mac) { service.address } else { client.address };
     let tuple = Ends { source: Socket { address: source_ip, port: source }, destination: backend };
@@ -349,7 +349,7 @@ fn translate_reply<T: Trace>(
         }
         apply_translation::<T>(state, &connection, flow, tuple, packet);
         let Some(mac) = mac else {
-            let sender = if connection.is_direct() { connection.station } else { RELAY_MAC };
+            let sender = if connection.is_direct() { connection.mac } else { RELAY_MAC };
             published::set_macs(packet, [sender, MacAddr::from_u64(from.gateway_mac)]);
             return Break(host_port::send_to_kernel::<T>(state, tables, from, packet));
         };
@@ -447,7 +447,7 @@ fn translate_bridged<T: Trace>(
 #[inline(always)]
 pub(crate) fn is_remote(tables: &Tables, from: &Origin<'_>, mac: u64) -> bool {
     let fdb_key = Key::of_word(from.segment, mac);
-    let port = fdb_key.and_then(|mac| tables.stations.find(mac));
+    let port = fdb_key.and_then(|mac| tables.static_macs.find(mac));
     port.is_some_and(|port| matches!(tables.port(port).role, Role::Tunnel(_)))
 }
 
@@ -484,7 +484,7 @@ fn track_direct<T: Trace>(
                 source: client.port,
                 service: backend,
                 backend,
-                station: MacAddr::from_u64(addresses.destination),
+                mac: MacAddr::from_u64(addresses.destination),
                 idle: IdleTimeout::of(flow.protocol()),
             };
             match state.count(state.connections.insert(&connection, state.tick)) {
@@ -565,6 +565,6 @@ impl Flow {
 
     #[inline(always)]
     pub(crate) fn ct_key(&self, segment: SegmentId, client: Socket, target: Target) -> Lookup {
-        Lookup { segment, protocol: self.protocol(), client, way: target }
+        Lookup { segment, protocol: self.protocol(), client, direction: target }
     }
 }

@@ -49,7 +49,7 @@ pub fn enter<T: Trace>(
 ) -> Step {
     let Some(parsed) = NatPacket::of(packet) else { return Continue(()) };
     let dest_ip = parsed.tuple().destination.address;
-    let (Some(slot), Some(exit)) = (Frontend::slot_of(dest_ip), &tables.exit) else {
+    let (Some(slot), Some(shared_link)) = (Frontend::slot_of(dest_ip), &tables.shared_link) else {
         return Continue(());
     };
     let Some((published, entry)) = tables.published.as_deref().zip(tables.host.entry_for(dest_ip))
@@ -61,7 +61,7 @@ pub fn enter<T: Trace>(
     }
     match published::load_balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Break(Verdict::Drop(drops::NO_BACKEND)),
-        Break(Verdict::Reply(_)) => Break(leave(tables, exit, packet)),
+        Break(Verdict::Reply(_)) => Break(leave(tables, shared_link, packet)),
         step => step,
     }
 }
@@ -83,8 +83,9 @@ pub(crate) fn balance_at_vip<T: Trace>(
         let socket_of =
             |Frontend { slot, port, .. }| Socket { address: host.frontend_address(slot), port };
         let has_connection = |socket: &Socket| {
-            let way = Target::ToService(*socket);
-            let lookup = Lookup { segment: from.segment, protocol, client: parsed.client(), way };
+            let direction = Target::ToService(*socket);
+            let lookup =
+                Lookup { segment: from.segment, protocol, client: parsed.client(), direction };
             state.connections.find(&lookup, state.tick).is_some()
                 || state.connections.find_ended(&lookup, state.tick).is_some()
         };
@@ -162,15 +163,15 @@ const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
 
 /// Sends a published port's reply to the host's kernel over the TAP that all networks share. The
 /// kernel then reverses its DNAT.
-pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
+pub(crate) fn leave(tables: &Tables, shared_link: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(parsed) = NatPacket::of(packet) {
         let source_ip = parsed.reply_source().1.address;
         let default_target = tables.host.entry_for(source_ip).map(|Entry { target, .. }| target);
         let target = default_target.filter(|_| Frontend::slot_of(source_ip).is_none());
         parsed.set_source(target.unwrap_or(source_ip), packet);
     }
-    set_macs(packet, [exit.station, exit.next_hop]);
-    Verdict::Forward(Egress { port: exit.port, segment: exit.segment })
+    set_macs(packet, [shared_link.mac, shared_link.next_hop]);
+    Verdict::Forward(Egress { port: shared_link.port, segment: shared_link.segment })
 }
 
 /// A packet that NAT can rewrite: TCP, UDP or SCTP, a fragment of those, or an ICMP error.

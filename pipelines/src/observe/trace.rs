@@ -65,7 +65,7 @@ pub enum TraceEvent {
     /// The result of learning the source MAC address.
     Learned(Learned),
     /// The destination is a configured endpoint.
-    Station(PortId),
+    StaticMac(PortId),
     /// The destination was learned behind this port.
     Heard(PortId),
     /// The destination MAC address is unknown.

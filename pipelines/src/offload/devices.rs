@@ -118,14 +118,18 @@ impl Devices {
         let device = match &row.role {
             Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
             Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
-            Role::Trunk(_) if row.bars.has(Features::GUEST) => return Err(Obstacle::Learns(port)),
+            Role::Trunk(_) if row.features.has(Features::GUEST) => {
+                return Err(Obstacle::Learns(port));
+            }
             Role::Trunk(_) => self.of(port).filter(|device| device.id.is_parent()),
             _ => None,
         };
         match device.filter(|device| device.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
             Some(device) if !device.is_open => Err(Obstacle::Closed(port)),
-            Some(device) if row.learns && !device.id.is_parent() && !row.bars.is_host_port() => {
+            Some(device)
+                if row.learns && !device.id.is_parent() && !row.isolation.is_host_port() =>
+            {
                 Err(Obstacle::Learns(port))
             }
             Some(device) => Ok(device),
@@ -143,7 +147,7 @@ impl Devices {
         egress: Egress,
     ) -> Result<(), Obstacle> {
         let ports = [from, egress.port];
-        let exit = tables.exit.as_ref().map(|exit| exit.port);
+        let shared_link = tables.shared_link.as_ref().map(|shared_link| shared_link.port);
         let roles = ports.map(|port| &tables.port(port).role);
         if roles.iter().any(|role| role.encrypts(egress.segment)) {
             return Err(Obstacle::Encrypted);
@@ -151,11 +155,13 @@ impl Devices {
         let devices = [self.open(tables, from)?.id, self.open(tables, egress.port)?.id];
         let [is_from_outside, is_to_outside] = ports.map(|port| {
             let row = tables.port(port);
-            !matches!(row.role, Role::Endpoint(_)) || row.bars.is_host_port() || Some(port) == exit
+            !matches!(row.role, Role::Endpoint(_))
+                || row.isolation.is_host_port()
+                || Some(port) == shared_link
         });
         let is_kernel = |port| {
             let row = tables.port(port);
-            (row.bars.is_host_port() || Some(port) == exit) && !row.learns
+            (row.isolation.is_host_port() || Some(port) == shared_link) && !row.learns
         };
         let is_overlay = |role: &Role| matches!(role, Role::Tunnel(_) | Role::Underlay(_));
         let joins_kernel_and_peer =
@@ -179,7 +185,7 @@ impl Devices {
     pub(super) fn joins_parents(&self, tables: &Tables, from: PortId, egress: Egress) -> bool {
         let is_parent = |port| {
             let row = tables.port(port);
-            matches!(row.role, Role::Trunk(_)) && !row.bars.has(Features::GUEST)
+            matches!(row.role, Role::Trunk(_)) && !row.features.has(Features::GUEST)
         };
         is_parent(from) && is_parent(egress.port) && tables.lan(egress.segment).is_some()
     }
@@ -248,7 +254,7 @@ impl Devices {
             Role::Tunnel(tunnel) => tunnel,
             _ => return None,
         };
-        let vni = tunnel.network(egress.segment).filter(|network| !network.sealed)?.vni;
+        let vni = tunnel.network(egress.segment).filter(|network| !network.encrypted)?.vni;
         let inner = Segment::parse(self.of(tunnel.underlay.id)?.id, frame)?;
         let fields = inner.fields.through(tunnel.hops.first()?.destination(), vni);
         Some(Segment { fields, ..inner })
@@ -280,7 +286,7 @@ impl Devices {
     /// a Linux bridge does.
     pub(super) fn learns_macs(&self, tables: &Tables, end: &Fields) -> bool {
         match self.find(end.device).map(|device| tables.port(device.port)) {
-            Some(port) => port.learns && !port.bars.has(Features::GUEST),
+            Some(port) => port.learns && !port.features.has(Features::GUEST),
             None => end.device.is_parent(),
         }
     }
@@ -333,10 +339,10 @@ fn can_move(tables: &Tables, (port, segment): (PortId, SegmentId), mac: MacAddr)
     let Some(network) = tables.segment(segment) else { return false };
     let may_learn = match row.role {
         Role::Tunnel(_) => !network.guarded,
-        _ => row.learns && row.bars.has(Features::GUEST),
+        _ => row.learns && row.features.has(Features::GUEST),
     };
     may_learn
         && mac != RELAY_MAC
         && network.gateway.as_ref().is_none_or(|gateway| gateway.mac != mac)
-        && Key::new(segment, mac).and_then(|key| tables.stations.find(key)).is_none()
+        && Key::new(segment, mac).and_then(|key| tables.static_macs.find(key)).is_none()
 }

@@ -91,7 +91,7 @@ fn is_from_lan_to_gateway(tables: &Tables, devices: &Devices, matched: &Fields) 
     devices.end(tables, matched).is_some_and(|(port, segment)| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let macs = [gateway.map(|it| it.mac), tables.lan(segment).and_then(Lan::bridge_mac)];
-        tables.port(port).bars.has(Features::CARD)
+        tables.port(port).features.has(Features::CARD)
             && tables.lan(segment).is_some()
             && macs.contains(&Some(matched.mac_addresses()[1]))
     })

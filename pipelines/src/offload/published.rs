@@ -63,7 +63,7 @@ impl<'a> Context<'a> {
         let is_relayed = fields.tunnel().is_some();
         let is_plain_port = |port| !acl::applies_to(tables, port) && !tables.port(port).learns;
         let is_eligible = pair.ports.into_iter().all(is_plain_port)
-            && (is_relayed || tables.port(pair.ports[0]).bars.is_host_port())
+            && (is_relayed || tables.port(pair.ports[0]).isolation.is_host_port())
             && tables.is_entry(entry.service.address) != is_relayed
             && request.result.sockets()[0] == fields.sockets()[0]
             && can_kernel_balance(service)
@@ -89,9 +89,9 @@ impl<'a> Context<'a> {
         let relayed =
             [request.matched, request.result].into_iter().find(|end| end.tunnel().is_some());
         let [client, server] = relayed.unwrap_or(request.result).sockets().map(Socket::from);
-        let way =
+        let direction =
             if relayed.is_some() { Target::ToService(server) } else { Target::FromBackend(server) };
-        let lookup = Lookup { segment, protocol: TCP, client, way };
+        let lookup = Lookup { segment, protocol: TCP, client, direction };
         Some(self.state.connections.find(&lookup, self.state.tick)?.connection)
     }
 }
@@ -133,12 +133,11 @@ fn is_typical(
 ) -> bool {
     let [source_mac, destination_mac] = request.mac_addresses();
     let has_usual_path = if request.tunnel().is_some() {
-        let mut named =
-            service.backends().iter().filter(|backend| backend.station == destination_mac);
-        entry.station == destination_mac && named.nth(1).is_none()
+        let mut named = service.backends().iter().filter(|backend| backend.mac == destination_mac);
+        entry.mac == destination_mac && named.nth(1).is_none()
     } else {
         let vip = Listener { protocol: TCP, socket: request.sockets()[1].into() };
-        entry.station == source_mac && services.former_frontends(vip).next().is_none()
+        entry.mac == source_mac && services.former_frontends(vip).next().is_none()
     };
     // Only workers keep a backend without a VIP in conntrack's filter of addresses.
     has_usual_path
@@ -156,7 +155,7 @@ fn excluded_clients(tables: &Tables, segment: SegmentId, is_v4: bool) -> Option<
     let own = gateway.v4.iter().copied().map(IpAddr::from);
     let own = own.chain(gateway.v6.iter().copied().map(IpAddr::from));
     let own = own.filter(|address| routes.subnet(*address).is_none());
-    let over_limit = tables.crowding.iter().filter(|client| client.segment == segment);
+    let over_limit = tables.clients_over_limit.iter().filter(|client| client.segment == segment);
     let hosts = own.chain(over_limit.map(|client| client.address.into()));
     let hosts = hosts.map(|address| (address, if address.is_ipv4() { 32 } else { 128 }));
     let subnets = routes.subnets.iter().map(|subnet| subnet.prefix());

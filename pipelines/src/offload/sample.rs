@@ -74,7 +74,7 @@ impl<'a> Context<'a> {
         let (from, segment) = devices.end(tables, &fields)?;
         let services = tables.segment(segment)?.services.as_deref();
         // The program of the host's TAP uses the NAT table only for published ports.
-        let services = services.filter(|_| !tables.port(from).bars.is_host_port());
+        let services = services.filter(|_| !tables.port(from).isolation.is_host_port());
         // Except for a service, the client's direction is known only by its several flows to one
         // destination port.
         if count == 1 && !is_for_service(services?, &fields) {

@@ -110,24 +110,24 @@ impl Scope {
         let Tables {
             ports,
             segments,
-            stations,
+            static_macs,
             neighbors,
             peers,
             aliases,
             vnis,
             rules,
             published,
-            exit,
+            shared_link,
             host,
             direct,
-            crowding,
-            talkative,
+            clients_over_limit,
+            ports_over_limit,
             // These tables are ignored, since multicast and ESP are never offloaded.
             groups: _,
             inbound: _,
-            served: _,
+            nat_generation: _,
         } = tables;
-        if (exit, direct) != (&other.exit, &other.direct)
+        if (shared_link, direct) != (&other.shared_link, &other.direct)
             || published.as_deref().map(ingress_path)
                 != other.published.as_deref().map(ingress_path)
         {
@@ -135,12 +135,12 @@ impl Scope {
             return;
         }
         self.add_host_link(tables, host, &other.host);
-        if *crowding != other.crowding {
-            for client in crowding.iter() {
+        if *clients_over_limit != other.clients_over_limit {
+            for client in clients_over_limit.iter() {
                 self.add(Key::NewConnections(client.segment));
             }
         }
-        for port in talkative.iter().filter(|port| other.has_acl_flow_quota(**port)) {
+        for port in ports_over_limit.iter().filter(|port| other.has_acl_flow_quota(**port)) {
             self.add(Key::NewConnections(tables.port(*port).role.segment()));
         }
         for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
@@ -155,7 +155,7 @@ impl Scope {
                 self.add(Key::Segment(id));
             }
         }
-        for (key, _) in stations.difference(&other.stations) {
+        for (key, _) in static_macs.difference(&other.static_macs) {
             let gateway = tables.segment(key.segment()).and_then(|row| row.gateway.as_ref());
             let is_host_port = gateway.is_some_and(|gateway| gateway.mac == key.mac());
             self.add(if is_host_port { Key::Segment(key.segment()) } else { Key::Mac(key.mac()) });
@@ -188,8 +188,8 @@ impl Scope {
                     self.add(Key::Segment(*segment));
                 }
             }
-            if let Some(exit) = &tables.exit {
-                self.add(Key::Segment(exit.segment));
+            if let Some(shared_link) = &tables.shared_link {
+                self.add(Key::Segment(shared_link.segment));
             }
         }
     }
@@ -203,13 +203,14 @@ impl Scope {
                 vlan,
                 identity,
                 learns,
-                bars,
+                isolation,
+                features,
                 mac_limit,
                 policy,
                 storm: _,
                 messages: _,
             } = port;
-            (role, generation, mtu, vlan, identity, learns, bars, mac_limit, policy)
+            (role, generation, mtu, vlan, identity, learns, isolation, features, mac_limit, policy)
         }
         if unicast_fields(port) == unicast_fields(other) {
             return;
@@ -228,6 +229,7 @@ impl Scope {
                 ageing,
                 host,
                 guarded,
+                flags,
                 services,
                 routes,
                 // These fields affect only floods, ARP and ND, which are never offloaded.
@@ -243,7 +245,7 @@ impl Scope {
             let services = services.as_ref().map(|services| {
                 (services.has_no_health_checks, services.lan().map(Lan::bridge_mac))
             });
-            (gateway, ageing, host_stack, guarded, services, routes)
+            (gateway, ageing, host_stack, guarded, flags, services, routes)
         }
         if unicast_fields(segment) != unicast_fields(other) {
             return self.add(Key::Segment(id));
@@ -284,7 +286,7 @@ pub(super) fn dependencies(
         // those are dependencies too.
         let owner_keys = |address| {
             let mac = tables.neighbors.find(Neighbor { segment, address });
-            let port = mac.and_then(|mac| tables.stations.find(fdb::Key::new(segment, mac)?));
+            let port = mac.and_then(|mac| tables.static_macs.find(fdb::Key::new(segment, mac)?));
             [mac.map(Key::Mac), port.map(Key::Port)].map(|key| key.unwrap_or(Key::Address(address)))
         };
         let [[source_owner, source_port], [destination_owner, destination_port]] =
@@ -324,8 +326,8 @@ impl Key {
 /// The fields that determine how published ports reach this host. The port-to-network map is
 /// omitted, since it changes only with services.
 fn ingress_path(published: &Published) -> impl PartialEq {
-    let Published { underlay, station, addresses, entrances: _ } = published;
-    (underlay, station, addresses)
+    let Published { underlay, mac, addresses, entrances: _ } = published;
+    (underlay, mac, addresses)
 }
 
 fn addresses(identity: &Identity) -> impl Iterator<Item = Address> {

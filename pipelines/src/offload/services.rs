@@ -239,10 +239,8 @@ impl ServiceFlows {
         let [client, service] = request.matched.sockets();
         let [source, backend] = request.result.sockets();
         let vip_service = services?.find(Listener { protocol: TCP, socket: service.into() });
-        let (station, idle) = match vip_service {
-            Some(balanced) => {
-                (balanced.backend_at(backend.into())?.station, balanced.settings().idle)
-            }
+        let (mac, idle) = match vip_service {
+            Some(balanced) => (balanced.backend_at(backend.into())?.mac, balanced.settings().idle),
             None => (request.matched.mac_addresses()[1], IdleTimeout::of(TCP)),
         };
         // Build the conntrack entry that a worker would create now, to check that the sample
@@ -254,12 +252,12 @@ impl ServiceFlows {
             source: client.port(),
             service: service.into(),
             backend: backend.into(),
-            station,
+            mac,
             idle,
         };
         let WorkerState { connections, tick, .. } = &*context.state;
         let target = Target::ToService(entry.service);
-        let lookup = Lookup { segment, protocol: TCP, client: entry.client, way: target };
+        let lookup = Lookup { segment, protocol: TCP, client: entry.client, direction: target };
         let matches_template = source == client
             && connections.find(&lookup, *tick)?.connection == entry
             && context.tables.admits(Neighbor { segment, address: entry.client.address })

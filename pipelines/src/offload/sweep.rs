@@ -400,7 +400,7 @@ impl Sweeper {
             let key = Key::new(segment, mac)?;
             let ageing = tables.segment(segment)?.ageing;
             let learned_port = || Some(self.state.fdb.lookup(key, at, ageing)?.port);
-            Some(tables.stations.find(key).or_else(learned_port)? == port)
+            Some(tables.static_macs.find(key).or_else(learned_port)? == port)
         };
         let sides = [(matched, matched.mac_addresses()[0]), (result, result.mac_addresses()[1])];
         sides.into_iter().all(|(end, mac)| {
@@ -457,8 +457,13 @@ impl Sweeper {
         for (client_side, request, direction) in sides {
             let Some((_, segment)) = self.devices.end(tables, client_side) else { continue };
             let [client, vip] = request.sockets().map(Into::into);
-            let way = conntrack::Target::ToService(vip);
-            let lookup = conntrack::Lookup { segment, protocol: request.protocol, client, way };
+            let target = conntrack::Target::ToService(vip);
+            let lookup = conntrack::Lookup {
+                segment,
+                protocol: request.protocol,
+                client,
+                direction: target,
+            };
             if tables.lan(segment).is_some()
                 && let Some(entry) = self.state.connections.find(&lookup, self.state.tick)
                 && let Some(traffic) = tables.traffic_of(&entry.connection)

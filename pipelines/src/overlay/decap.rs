@@ -68,7 +68,7 @@ fn decap<T: Trace>(
         let is_known_peer = was_encrypted || tables.peers.find(outer.source).is_some();
         return drop(if is_known_peer { drops::UNKNOWN_VNI } else { drops::UNKNOWN_PEER });
     }
-    if from.sealed && !was_encrypted {
+    if from.encrypted && !was_encrypted {
         return drop(drops::CLEARTEXT);
     }
     packet.in_port = from.id;
@@ -194,7 +194,7 @@ pub(crate) fn is_peer_endpoint(
     key: Key,
     source_ip: Option<Address>,
 ) -> bool {
-    if tables.stations.find(key) != Some(from.id) {
+    if tables.static_macs.find(key) != Some(from.id) {
         return false;
     }
     let Some(address) = source_ip.filter(|_| from.guarded) else { return !from.guarded };
@@ -225,7 +225,7 @@ fn check_other_source<T: Trace>(
     if addresses.destination == lan::NOTICE_GROUP.to_u64() {
         return Break(lan::punt_notice(state, from));
     }
-    let owner_port = tables.stations.find(key).filter(|_| addresses.source != from.gateway_mac);
+    let owner_port = tables.static_macs.find(key).filter(|_| addresses.source != from.gateway_mac);
     let is_endpoint = owner_port == Some(from.id);
     let is_allowed_snooping =
         if is_endpoint { multicast::is_heard } else { multicast::is_of_switch };

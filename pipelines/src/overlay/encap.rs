@@ -38,7 +38,7 @@ pub fn leave<T: Trace>(
 ) -> Step {
     match role {
         Role::Tunnel(tunnel) => match tunnel.network(egress.segment) {
-            Some(network) if network.sealed => {
+            Some(network) if network.encrypted => {
                 let packets = slice::from_mut(packet);
                 let emitted =
                     encap_and_encrypt::<T>(state, tunnel, network, egress, packets, |_| {
@@ -70,7 +70,7 @@ pub(crate) fn encap_batch(
             drop(drops::STALE_EGRESS)
         });
     };
-    if network.sealed {
+    if network.encrypted {
         return encrypt_packets(state, tables, port, tunnel, network, egress, packets);
     }
     let mut sent_bytes = 0;
@@ -121,7 +121,7 @@ pub(crate) fn encrypt_gso(
 ) -> Option<usize> {
     let port = tables.port(egress.port);
     let Role::Tunnel(tunnel) = &port.role else { return None };
-    let network = tunnel.network(egress.segment).filter(|network| network.sealed)?;
+    let network = tunnel.network(egress.segment).filter(|network| network.encrypted)?;
     let sa = tunnel.outbound_sa(state.worker)?;
     let underlay = &*tunnel.underlay;
     egress::fit_or_fragment(tables, port, egress, packet).continue_value()?;
@@ -177,7 +177,7 @@ fn encap<T: Trace>(
     egress: Egress,
     packet: &mut Packet,
 ) -> Step {
-    debug_assert!(!network.sealed, "an encrypted network's packet would leave in clear");
+    debug_assert!(!network.encrypted, "an encrypted network's packet would leave in clear");
     let (hop, fields) = select_headers(tunnel, network, packet)?;
     state.notify_observers::<T>(|observers, now| observers.sent(egress.port, packet, now));
     write_outer::<T>(state, hop, fields, 0, packet)?;

@@ -33,7 +33,8 @@ pub(super) fn check(
     packet: &Packet,
 ) -> Step {
     let is_peers = |address| sites.find(address) == Some(Site::Peer(from.id));
-    let port = Key::of_word(from.segment, addresses.source).and_then(|it| tables.stations.find(it));
+    let port =
+        Key::of_word(from.segment, addresses.source).and_then(|it| tables.static_macs.find(it));
     let Some([source, destination]) =
         ip_addresses(addresses, packet).filter(|_| port == Some(from.id))
     else {

@@ -98,7 +98,7 @@ pub struct Decap {
     /// The length of the outer headers, in bytes.
     pub len: u8,
     /// The length of the inner frame, in bytes.
-    pub inner: u16,
+    pub(crate) inner: u16,
 }
 
 impl Decap {

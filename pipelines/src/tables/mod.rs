@@ -40,13 +40,13 @@ use dataplane::ids::{PortId, SegmentId};
 use dataplane::time::Tick;
 
 use fdb::Row;
-pub use features::Features;
+pub use features::{Features, SegmentFlags};
 use groups::Groups;
 use host::HostLink;
 use maps::{Neighbor, Neighbors, Peers, Vnis};
 use pages::Pages;
 use policy::Rules;
-pub use port::{Bars, Identity, Port, Role};
+pub use port::{Identity, Isolation, Port, Role};
 use published::Published;
 pub use segment::{HostStack, Limits, Segment, Unknown};
 use snat::{DirectEgress, KernelEgress};
@@ -61,8 +61,7 @@ pub struct Tables {
     /// The segments, indexed by segment number.
     pub segments: Pages<Segment>,
     /// The static FDB: the port of each configured MAC address.
-    #[doc(alias = "static_macs")]
-    pub stations: StaticFdb,
+    pub static_macs: StaticFdb,
     /// The MAC addresses of the IP addresses of configured endpoints.
     pub neighbors: Neighbors,
     /// The tunnel port of each peer, by its underlay address.
@@ -81,29 +80,33 @@ pub struct Tables {
     /// The published ports, if there are any.
     pub published: Option<Arc<Published>>,
     /// The link to the host's kernel that all networks share for egress, if there is one.
-    #[doc(alias = "kernel_egress")]
-    pub exit: Option<Arc<KernelEgress>>,
+    pub shared_link: Option<Arc<KernelEgress>>,
     /// The host kernel's routes into networks, and its addresses for published ports.
     pub host: Arc<HostLink>,
     /// The underlay as the egress for direct server return, if that is available.
     pub direct: Option<Arc<DirectEgress>>,
     /// The sorted clients that have reached their connection limit.
-    #[doc(alias = "clients_over_limit")]
-    pub crowding: Arc<Vec<Neighbor>>,
+    pub clients_over_limit: Arc<Vec<Neighbor>>,
     /// The sorted ports that have reached their limit of tracked ACL flows.
-    pub talkative: Arc<Vec<PortId>>,
+    pub ports_over_limit: Arc<Vec<PortId>>,
     /// A generation counter for services and egress NAT. When it changes, conntrack entries must be
     /// revalidated.
-    pub served: u64,
+    pub nat_generation: u64,
 }
 
 impl Tables {
+    /// Whether a segment has any of these flags.
+    #[inline(always)]
+    pub fn segment_has(&self, segment: SegmentId, flags: SegmentFlags) -> bool {
+        self.segment(segment).is_some_and(|row| row.flags.has(flags))
+    }
+
     /// Creates empty tables. `seed` must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
         Self {
             ports: Pages::default(),
             segments: Pages::default(),
-            stations: StaticFdb::new(seed),
+            static_macs: StaticFdb::new(seed),
             neighbors: Neighbors::new(seed),
             peers: Peers::new(seed),
             aliases: Peers::new(seed),
@@ -112,12 +115,12 @@ impl Tables {
             groups: Groups::new(seed),
             inbound: sa::Table::new(seed),
             published: None,
-            exit: None,
+            shared_link: None,
             host: Arc::default(),
             direct: None,
-            crowding: Arc::default(),
-            talkative: Arc::default(),
-            served: 0,
+            clients_over_limit: Arc::default(),
+            ports_over_limit: Arc::default(),
+            nat_generation: 0,
         }
     }
 
@@ -137,7 +140,7 @@ impl Tables {
     /// address. `None` if there is none.
     pub fn host_port(&self, segment: SegmentId) -> Option<PortId> {
         let gateway = self.segment(segment)?.gateway.as_ref()?;
-        self.stations.find(fdb::Key::new(segment, gateway.mac)?)
+        self.static_macs.find(fdb::Key::new(segment, gateway.mac)?)
     }
 
     /// Whether other hosts may have endpoints or services in a network that the tables lack.

@@ -17,7 +17,7 @@ impl Tables {
     /// Whether a connection's service still has its backend, at the same MAC address. A direct
     /// connection is tracked while any service has that backend.
     pub fn serves(&self, connection: &Connection) -> bool {
-        let Connection { segment, protocol, service, backend, station: mac, .. } = *connection;
+        let Connection { segment, protocol, service, backend, mac, .. } = *connection;
         let services = self.segment(segment).and_then(|row| row.services.as_ref());
         if return_path::Entry::of(connection).is_some() {
             return self.segment(segment).is_some_and(|row| row.routes.is_some());
@@ -29,7 +29,7 @@ impl Tables {
         }
         if self.is_egress_nat(connection) {
             let routes = self.segment(segment).and_then(|row| row.routes.as_ref());
-            return routes.is_some_and(|routes| routes.lead_out);
+            return routes.is_some_and(|routes| routes.has_egress);
         }
         let Some(services) = services else { return false };
         if let Some(service) = services.find(Listener { protocol, socket: service }) {
@@ -40,10 +40,10 @@ impl Tables {
                     || !self.is_endpoint(segment, connection.client.address)
             });
             let backend = service.backend_at(backend);
-            return backend.is_some_and(|backend| ignores_mac || backend.station == mac);
+            return backend.is_some_and(|backend| ignores_mac || backend.mac == mac);
         }
         if let Some(ftp) = services.ftp_service(protocol, service) {
-            return ftp.backends().iter().any(|server| server.station == mac);
+            return ftp.backends().iter().any(|server| server.mac == mac);
         }
         if self.is_client_snat(connection) {
             return true;
@@ -53,7 +53,7 @@ impl Tables {
         let is_ingress_host = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
-        backend.is_some_and(|backend| is_ingress_host || backend.station == mac)
+        backend.is_some_and(|backend| is_ingress_host || backend.mac == mac)
     }
 
     /// Whether the configuration needs the NAT conntrack table, and whether it needs the ACL one.
@@ -61,7 +61,7 @@ impl Tables {
         // SNAT is needed only for subnets that the host has no route to; its kernel masquerades the
         // others.
         let has_unrouted_subnet = |segment, routes: &Routes| {
-            routes.lead_out
+            routes.has_egress
                 && routes.subnets.iter().any(|net| !self.host.routes_to(segment, net.first()))
         };
         let needs_nat = |(id, row): (SegmentId, &Segment)| {
@@ -71,7 +71,7 @@ impl Tables {
         let uses_nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(needs_nat)
             || self.ports.iter().any(|port| {
                 let segment = port.role.segment();
-                port.learns && self.exit.is_some() && self.host_port(segment).is_none()
+                port.learns && self.shared_link.is_some() && self.host_port(segment).is_none()
             });
         let uses_acl = self.rules.iter().any(Option::is_some)
             || self
@@ -84,7 +84,7 @@ impl Tables {
     /// Whether `next` removes a service address or published port that these tables have.
     pub fn loses_services_in(&self, next: &Self) -> bool {
         let rows = (0..).map(SegmentId).zip(self.segments.iter());
-        self.served != next.served
+        self.nat_generation != next.nat_generation
             && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
                 let new_services = next.segment(id).and_then(|row| row.services.as_ref());
                 new_services
@@ -148,15 +148,15 @@ impl Tables {
     }
 
     /// Whether a connection is from an [external client](crate::nat::lan) to a VIP, so that its
-    /// entry has the client's next hop. One from version 0.4.0 or earlier has the backend's MAC
-    /// address until the client's next packet.
+    /// entry has the client's next hop. One that has the backend's MAC address gets it from
+    /// the client's next packet.
     #[inline(always)]
     pub(crate) fn has_client_next_hop(&self, connection: &Connection) -> bool {
-        let Connection { segment, client, backend, station, .. } = *connection;
+        let Connection { segment, client, backend, mac, .. } = *connection;
         self.lan(segment).is_some()
             && !self.is_endpoint(segment, client.address)
             && self.is_to_listener(connection)
-            && self.neighbors.find(Neighbor { segment, address: backend.address }) != Some(station)
+            && self.neighbors.find(Neighbor { segment, address: backend.address }) != Some(mac)
     }
 
     fn is_to_listener(&self, connection: &Connection) -> bool {
@@ -181,7 +181,7 @@ impl Tables {
     }
 
     fn is_egress_nat(&self, connection: &Connection) -> bool {
-        self.exit.as_ref().is_some_and(|exit| exit.is_snat_of(connection))
+        self.shared_link.as_ref().is_some_and(|shared_link| shared_link.is_snat_of(connection))
     }
 
     /// Whether an entry is stored reversed, with its initiator in the `backend` field, as for all
@@ -202,11 +202,12 @@ impl Tables {
     /// Whether a client is below its connection limit.
     #[inline(always)]
     pub fn admits(&self, client: Neighbor) -> bool {
-        self.crowding.is_empty() || self.crowding.binary_search(&client).is_err()
+        self.clients_over_limit.is_empty()
+            || self.clients_over_limit.binary_search(&client).is_err()
     }
 
     /// Whether a port is below its limit of tracked ACL flows.
     pub fn has_acl_flow_quota(&self, port: PortId) -> bool {
-        self.talkative.binary_search(&port).is_err()
+        self.ports_over_limit.binary_search(&port).is_err()
     }
 }

@@ -57,7 +57,7 @@ impl Role {
     /// Whether the port is a tunnel on which the segment is encrypted.
     pub fn encrypts(&self, segment: SegmentId) -> bool {
         let Self::Tunnel(tunnel) = self else { return false };
-        tunnel.network(segment).is_some_and(|network| network.sealed)
+        tunnel.network(segment).is_some_and(|network| network.encrypted)
     }
 
     #[inline(never)]
@@ -82,9 +82,10 @@ pub struct Port {
     pub identity: Option<Arc<Identity>>,
     /// Whether source MAC addresses are learned. They are not if they are configured.
     pub learns: bool,
-    /// The port's isolation groups and features.
-    #[doc(alias = "features")]
-    pub bars: Bars,
+    /// The port's isolation groups.
+    pub isolation: Isolation,
+    /// The port's optional behaviours.
+    pub features: Features,
     /// The maximum number of learned MAC addresses.
     pub mac_limit: u32,
     /// The storm limit for received broadcast, multicast and unknown unicast frames.
@@ -104,7 +105,8 @@ impl Port {
         vlan: None,
         identity: None,
         learns: false,
-        bars: Bars::NONE,
+        isolation: Isolation::NONE,
+        features: Features::NONE,
         mac_limit: 0,
         storm: None,
         messages: None,
@@ -118,58 +120,25 @@ impl Default for Port {
     }
 }
 
-/// A port's isolation groups and its [`Features`]. No frame passes between two ports that share a
-/// group.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Bars(
-    /// The groups in the lowest byte, and the features above.
-    u32,
-);
+/// A port's isolation groups. No frame passes between two ports that share a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Isolation(u8);
 
-impl std::fmt::Debug for Bars {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let features = Features(self.0 >> u8::BITS);
-        f.debug_struct("Bars").field("groups", &self.groups()).field("features", &features).finish()
-    }
-}
-
-impl Bars {
+impl Isolation {
     /// No isolation: the port exchanges frames with all others.
-    pub const NONE: Self = Self::of_groups(0);
+    pub const NONE: Self = Self(0);
     /// An endpoint of an isolated network: it reaches neither other endpoints nor peers.
-    pub const ISOLATED: Self = Self::of_groups(1);
+    pub const ISOLATED: Self = Self(1);
     /// A peer: it reaches neither other peers (split horizon) nor isolated endpoints.
-    pub const PEER: Self = Self::of_groups(3);
+    pub const PEER: Self = Self(3);
 
     /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other
     /// ports.
-    pub const HOST_PORT: Self = Self::of_groups(4);
+    pub const HOST_PORT: Self = Self(4);
 
     /// The groups that separate a silent peer from the endpoints that have reused an address since
     /// it fell silent. Endpoints in such a group still reach each other.
     const FENCES: u8 = 0xf8;
-
-    const fn of_groups(groups: u8) -> Self {
-        Self(groups as u32)
-    }
-
-    #[inline(always)]
-    const fn groups(self) -> u8 {
-        self.0.to_le_bytes()[0]
-    }
-
-    /// Turns features on or off.
-    #[must_use]
-    pub const fn with(self, features: Features, is_on: bool) -> Self {
-        let bits = features.0 << u8::BITS;
-        Self(if is_on { self.0 | bits } else { self.0 & !bits })
-    }
-
-    /// Whether the port has any of these features.
-    #[inline(always)]
-    pub const fn has(self, features: Features) -> bool {
-        self.0 & features.0 << u8::BITS != 0
-    }
 
     /// These groups, and the one for the silent peer with this number. Peers from the fifth on
     /// share one.
@@ -178,28 +147,28 @@ impl Bars {
         Self(self.0 | 8 << number.min(4))
     }
 
-    /// These groups, without those of [`Bars::with_fence`].
+    /// These groups, without those of [`Isolation::with_fence`].
     #[must_use]
     pub const fn without_fences(self) -> Self {
-        Self(self.0 & !(Self::FENCES as u32))
+        Self(self.0 & !Self::FENCES)
     }
 
     /// Whether the port is the TAP that attaches the host's kernel to a network.
     #[inline(always)]
     pub const fn is_host_port(self) -> bool {
-        self.groups() == Self::HOST_PORT.groups()
+        self.0 == Self::HOST_PORT.0
     }
 
     /// Whether either port is in an isolation group.
     #[inline(always)]
     pub const fn any(self, other: Self) -> bool {
-        self.groups() | other.groups() != 0
+        self.0 | other.0 != 0
     }
 
     /// Whether the ports share a group. If not, frames may pass between them.
     #[inline(always)]
     pub(crate) const fn share_group(self, other: Self) -> bool {
-        self.groups() & other.groups() & !Self::HOST_PORT.groups() != 0
+        self.0 & other.0 & !Self::HOST_PORT.0 != 0
     }
 
     /// The drop reason for frames between two ports; `None` if they may pass.
@@ -210,9 +179,8 @@ impl Bars {
 
     #[cold]
     const fn drop_reason(self, other: Self) -> Option<Reason> {
-        let has_peer =
-            (self.groups() | other.groups()) & Self::PEER.groups() == Self::PEER.groups();
-        match self.groups() & other.groups() & Self::PEER.groups() {
+        let has_peer = (self.0 | other.0) & Self::PEER.0 == Self::PEER.0;
+        match self.0 & other.0 & Self::PEER.0 {
             0 if has_peer => Some(drops::STALE_EGRESS),
             0 => None,
             1 => Some(drops::ISOLATED),

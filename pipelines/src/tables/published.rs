@@ -69,8 +69,7 @@ pub struct Published {
     /// no underlay.
     pub underlay: PortId,
     /// The MAC address of the underlay's device.
-    #[doc(alias = "mac")]
-    pub station: MacAddr,
+    pub mac: MacAddr,
     /// The underlay's addresses: at most one of each IP version.
     pub addresses: Vec<Address>,
     /// The networks of each published port, sorted by port. Of a port's networks, the first takes

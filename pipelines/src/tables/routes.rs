@@ -10,8 +10,7 @@ pub struct Routes {
     /// The network's subnets.
     pub subnets: Vec<Subnet>,
     /// Whether endpoints may reach addresses outside these subnets.
-    #[doc(alias = "has_egress")]
-    pub lead_out: bool,
+    pub has_egress: bool,
 }
 
 impl Routes {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dataplane::ids::PortId;
 
 use super::Identity;
+use super::SegmentFlags;
 use super::groups::Snooping;
 use super::rate_limit::RateLimiter;
 use super::routes::Routes;
@@ -27,6 +28,8 @@ pub struct Segment {
     pub unknown_neighbor: Option<Unknown>,
     /// Whether the source IP addresses of frames from peers are checked.
     pub guarded: bool,
+    /// The segment's optional behaviours.
+    pub flags: SegmentFlags,
     /// The IGMP and MLD snooping state; `None` if multicast is flooded.
     pub snooping: Option<Arc<Snooping>>,
     /// The load-balanced services, if there are any.

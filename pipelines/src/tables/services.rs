@@ -114,8 +114,7 @@ pub struct Backend {
     /// The backend's address and port, of the service's IP version.
     pub socket: Socket,
     /// The backend's MAC address.
-    #[doc(alias = "mac")]
-    pub station: MacAddr,
+    pub mac: MacAddr,
     /// The relative weight; zero for no new connections.
     pub weight: u16,
 }
@@ -550,7 +549,7 @@ mod tests {
     fn external_client_with_affinity_gets_the_same_backend_on_all_hosts() {
         let socket = |host, port| Socket { address: Address::v4([10, 0, 9, host]), port };
         let backend =
-            |host| Backend { socket: socket(host, 80), station: MacAddr::default(), weight: 1 };
+            |host| Backend { socket: socket(host, 80), mac: MacAddr::default(), weight: 1 };
         for algorithm in [Algorithm::Maglev, Algorithm::LeastConnections] {
             let settings =
                 Settings { algorithm, affinity: Some(IdleTimeout::TCP), ..Settings::of(6) };

@@ -21,8 +21,7 @@ pub struct KernelEgress {
     /// The host's MAC address on the link.
     pub next_hop: MacAddr,
     /// heddle's MAC address on the link.
-    #[doc(alias = "mac")]
-    pub station: MacAddr,
+    pub mac: MacAddr,
     /// The SNAT address for each IP version that has egress.
     pub addresses: Vec<IpAddr>,
     /// The host's IP addresses on the link.
@@ -53,8 +52,7 @@ pub struct DirectEgress {
     /// The underlay's port.
     pub underlay: PortId,
     /// The MAC address of the underlay's device.
-    #[doc(alias = "mac")]
-    pub station: MacAddr,
+    pub mac: MacAddr,
     /// The host's underlay addresses: one, or one of each IP version.
     pub addresses: Vec<Address>,
     /// The next hops of external destinations.

@@ -69,5 +69,5 @@ pub struct Network {
     /// The network's VNI, which is the same on all hosts.
     pub vni: Vni,
     /// Whether the network is encrypted between hosts. Cleartext is then neither sent nor accepted.
-    pub sealed: bool,
+    pub encrypted: bool,
 }

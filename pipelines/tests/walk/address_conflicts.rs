@@ -12,7 +12,7 @@ const FOREIGN: [u8; 4] = [10, 0, 9, 111];
 const TARGET_MAC_OFFSET: usize = 32;
 
 fn bench() -> Bench {
-    Bench::with(|tables| tables.port_mut(card()).bars = Bars::NONE.with(Features::CARD, true))
+    Bench::with(|tables| tables.port_mut(card()).features = Features::CARD)
 }
 
 fn message(operation: ArpOperation, mac: MacAddr, sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {

@@ -125,7 +125,7 @@ impl Configure for Tables {
     }
 
     fn add_mac(&mut self, segment: SegmentId, mac: MacAddr, port: PortId) {
-        self.stations.insert(Key::new(segment, mac).unwrap(), port);
+        self.static_macs.insert(Key::new(segment, mac).unwrap(), port);
     }
 
     fn add_neighbors(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpAddr]) {
@@ -482,7 +482,7 @@ fn default_tables() -> Tables {
             mtu: Mtu::ETHERNET,
             identity: (segment != LEARNING).then(|| Arc::new(identity)),
             learns: segment == LEARNING,
-            bars: if segment == ISOLATED { Bars::ISOLATED } else { Bars::NONE },
+            isolation: if segment == ISOLATED { Isolation::ISOLATED } else { Isolation::NONE },
             mac_limit: MAC_LIMIT,
             ..Port::default()
         };

@@ -23,7 +23,7 @@ fn snat_host(backend: u8, masquerade: bool) -> Bench {
 fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
     let row = tables.segment_mut(SECURED);
     let subnet = Subnet::new((IpAddr::from([10, 0, 9, 0]), 24), Some(V4_GATEWAY.into()));
-    row.routes = Some(Arc::new(Routes { subnets: vec![subnet], lead_out: false }));
+    row.routes = Some(Arc::new(Routes { subnets: vec![subnet], has_egress: false }));
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
     let services = row.services.take().unwrap();
     let published = [TCP, UDP].map(|protocol| {

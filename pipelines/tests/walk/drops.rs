@@ -142,8 +142,8 @@ fn port_without_anti_spoofing_sends_claims_but_not_from_heddles_own_addresses() 
 fn guests_dhcp_replies_and_a_blocked_ports_frames_are_dropped() {
     let mut bench = Bench::new();
     bench.change(|tables| {
-        tables.port_mut(0).bars = Bars::NONE.with(Features::GUEST, true);
-        tables.port_mut(1).bars = Bars::NONE.with(Features::BLOCKED, true);
+        tables.port_mut(0).features = Features::GUEST;
+        tables.port_mut(1).features = Features::BLOCKED;
     });
     assert_eq!(bench.send(0, &dhcp(mac(0), 68)).dropped, ["rogue_dhcp"]);
     assert_eq!(bench.send(1, &udp_between(1, 0)).dropped, ["loop"]);
@@ -159,7 +159,7 @@ fn guests_unicast_dhcp_reply_is_dropped_with_and_without_services() {
     for services in [None, Some(Services::default()), Some(one_service)] {
         let mut bench = Bench::new();
         bench.change(|tables| {
-            tables.port_mut(0).bars = Bars::NONE.with(Features::GUEST, true);
+            tables.port_mut(0).features = Features::GUEST;
             tables.segment_mut(SECURED).services = services.map(Arc::new);
         });
         assert_eq!(bench.send(0, &reply).dropped, ["rogue_dhcp"]);

@@ -32,11 +32,11 @@ pub(crate) fn add_egress_nat(tables: &mut Tables) {
 pub(crate) fn add_shared_link(tables: &mut Tables) {
     let addresses = SNAT_ADDRESSES.map(ip);
     tables.segment_mut(LEARNING).gateway = Some(Arc::new(Identity::new(GATEWAY, addresses)));
-    tables.exit = Some(Arc::new(KernelEgress {
+    tables.shared_link = Some(Arc::new(KernelEgress {
         segment: LEARNING,
         port: PortId(HOST),
         next_hop: FROM_HOST[0],
-        station: GATEWAY,
+        mac: GATEWAY,
         addresses: addresses.into(),
         host: HOST_ADDRESSES.map(ip).into(),
     }));
@@ -233,7 +233,7 @@ fn snat_is_not_applied_to_sctp_or_to_networks_without_egress() {
     let mut bench = Bench::with(add_egress_nat);
     let frame = packet([mac(0), GATEWAY], outbound_tuple(), protocol::SCTP, b"");
     assert_eq!(bench.send(0, &frame).dropped, ["no_route"]);
-    bench.change(|tables| tables.exit = None);
+    bench.change(|tables| tables.shared_link = None);
     let frame = packet([mac(0), GATEWAY], outbound_tuple(), TCP, b"");
     assert_eq!(bench.send(0, &frame).ports(), [0], "the sender gets an ICMP error");
 }
@@ -246,7 +246,7 @@ fn snat_entry_ends_when_its_network_loses_egress() {
     let connection = conntrack_entry(TCP, sockets, mac(0));
     assert!(tables.serves(&connection));
     assert!(!tables.serves(&Connection { segment: SegmentId(67), ..connection }));
-    tables.exit = None;
+    tables.shared_link = None;
     assert!(!tables.serves(&connection));
 }
 

@@ -51,7 +51,7 @@ pub(crate) fn negotiated_peer_sas() -> Arc<OutboundSet> {
 
 fn set_encrypted(tables: &mut Tables, is_encrypted: bool) {
     for port in TUNNELS {
-        change_tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = is_encrypted);
+        change_tunnel(tables, port, |tunnel| tunnel.networks[0].encrypted = is_encrypted);
     }
 }
 
@@ -210,7 +210,7 @@ fn add_cleartext_network(tables: &mut Tables) {
     let vni = Vni::new(CLEAR_VNI).unwrap();
     tables.vnis.insert(Some(vni), LEARNING);
     tables.add_mac(LEARNING, mac(80), TUNNELS[0]);
-    let network = Network { segment: LEARNING, vni, sealed: false };
+    let network = Network { segment: LEARNING, vni, encrypted: false };
     change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.push(network));
 }
 

@@ -52,7 +52,7 @@ fn a_lan_is_routed_only_for_its_backends_or_with_the_key() {
     let mut bench = bench().and(|tables| {
         let card = tables.port_mut(0);
         (card.identity, card.learns) = (None, true);
-        card.bars = card.bars.with(Features::CARD, true);
+        card.features = card.features.with(Features::CARD, true);
         let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(ip(GATEWAYS[0])));
         let backends = vec![ExternalBackend::new(backend.into(), MACHINE, subnet)];
         let lan = Lan::new(backends, Vec::new(), Vec::new(), None);
@@ -70,7 +70,7 @@ fn a_lan_is_routed_only_for_its_backends_or_with_the_key() {
     assert_eq!(bench.send(0, &from(mac(0), address(0, false))).ports(), [HOST]);
     bench.change(|tables| {
         let card = tables.port_mut(0);
-        card.bars = card.bars.with(Features::ROUTES_LAN, true);
+        card.features = card.features.with(Features::ROUTES_LAN, true);
     });
     assert_eq!(bench.send(0, &from(MACHINE, client)).ports(), [HOST]);
 }
@@ -116,7 +116,7 @@ fn dns_queries_are_punted_and_internal_networks_have_no_egress() {
     let datagram_to = |to, port| outbound_udp(67, (to, port), b"?");
     bench.send(0, &datagram_to(GATEWAYS[0], 53)).assert_punted();
     bench.change(|tables| {
-        Arc::make_mut(tables.segment_mut(SECURED).routes.as_mut().unwrap()).lead_out = false
+        Arc::make_mut(tables.segment_mut(SECURED).routes.as_mut().unwrap()).has_egress = false
     });
     assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST]);
     assert_eq!(bench.send(0, &datagram_to(REMOTE_IPS[0], 80)).ports(), [0], "an ICMP error");

@@ -25,11 +25,12 @@ pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], ch
     for ((port, peer), endpoint) in TUNNELS.into_iter().zip(peers).zip([70, 71]) {
         let outer = Ends { macs: OUTER_MACS, source: ip(local), destination: ip(peer), port: 4789 };
         let hops = vec![Template::new(&outer).unwrap()];
-        let networks = vec![Network { segment: SECURED, vni, sealed: false }];
+        let networks = vec![Network { segment: SECURED, vni, encrypted: false }];
         let underlay = Arc::clone(&underlay);
         let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap());
-        *tables.port_mut(port.0) = Port { role, mtu, bars: Bars::PEER, ..Port::default() };
+        *tables.port_mut(port.0) =
+            Port { role, mtu, isolation: Isolation::PEER, ..Port::default() };
         tables.peers.insert(ip(peer).into(), port);
         tables.add_mac(SECURED, mac(endpoint), port);
         tables.add_neighbors(SECURED, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
@@ -205,8 +206,8 @@ fn a_routed_peer_sends_only_from_its_own_site_to_this_site() {
         ([peer, other], Some("unlisted_destination")),
     ] {
         let prefixes = [((v4(70).into(), 32), source), ((v4(1).into(), 32), destination)];
-        let mut binding = Binding::default();
-        binding.sites = vec![Sites::new(SECURED, false, prefixes)];
+        let binding =
+            Binding { sites: vec![Sites::new(SECURED, false, prefixes)], ..Binding::default() };
         let rules = Some(Arc::new(Rules::new(Vec::new()).bind(Vec::new(), binding)));
         let policy = Some(Arc::new(Policy { rules, marking: None }));
         bench.change(|tables| tables.port_mut(TUNNELS[0].0).policy = policy);

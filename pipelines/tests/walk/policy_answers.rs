@@ -60,7 +60,7 @@ fn nothing_is_rejected_while_records_are_awaited() {
         let mut bench = Bench::with(|tables| {
             reject_all(tables, port);
             let subnets = vec![Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()))];
-            let routes = Routes { subnets, lead_out: false };
+            let routes = Routes { subnets, has_egress: false };
             tables.segment_mut(SECURED).routes = Some(Arc::new(routes));
             tables.set_incomplete(SECURED, true);
         });
@@ -71,8 +71,7 @@ fn nothing_is_rejected_while_records_are_awaited() {
 #[test]
 fn the_final_denial_rejects_only_new_outgoing_flows() {
     let bench_with = |port, rules: &[Rule]| {
-        let mut binding = Binding::default();
-        binding.rejects_outgoing = true;
+        let binding = Binding { rejects_outgoing: true, ..Binding::default() };
         let rules = Rules::new(rules.to_vec()).bind(Vec::new(), binding);
         Bench::with(|tables| set_rules(tables, port, rules))
     };

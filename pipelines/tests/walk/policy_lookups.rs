@@ -14,8 +14,7 @@ fn datagram(from: u8, to: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 fn bench_with_rules(rules: Vec<Rule>, lookups: &Arc<PendingLookups>) -> Bench {
-    let mut binding = Binding::default();
-    binding.lookups = Some(Arc::clone(lookups));
+    let binding = Binding { lookups: Some(Arc::clone(lookups)), ..Binding::default() };
     let rules = Some(Arc::new(Rules::new(rules).bind(Vec::new(), binding)));
     Bench::with(|tables| {
         tables.port_mut(0).policy = Some(Arc::new(Policy { rules, marking: None }))

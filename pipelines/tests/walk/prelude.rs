@@ -31,7 +31,7 @@ pub(crate) use pipelines::tables::rate_limit::RateLimiter;
 pub(crate) use pipelines::tables::routes::{Routes, Subnet};
 pub(crate) use pipelines::tables::services::{Algorithm, Backend, Service, Services, Settings};
 pub(crate) use pipelines::tables::snat::KernelEgress;
-pub(crate) use pipelines::tables::{Bars, Identity, Port, Role, Tables};
+pub(crate) use pipelines::tables::{Identity, Isolation, Port, Role, Tables};
 pub(crate) use rtrb::RingBuffer;
 
 pub(crate) use crate::bench::*;

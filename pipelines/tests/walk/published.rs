@@ -24,7 +24,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
     add_overlay(tables, local, peers, false);
     let to_backend = |&(endpoint, weight): &(u8, u16)| Backend {
         socket: socket(backend_socket(endpoint)),
-        station: mac(endpoint),
+        mac: mac(endpoint),
         weight,
     };
     let frontends = [TCP, UDP].map(|protocol| {
@@ -38,7 +38,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
     }
     tables.published = Some(Arc::new(Published {
         underlay: UNDERLAY,
-        station: UNDERLAY_MAC,
+        mac: UNDERLAY_MAC,
         addresses: vec![ip(local).into()],
         entrances: frontends.iter().map(|(frontend, _)| (*frontend, SECURED)).collect(),
     }));
@@ -49,7 +49,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
 pub(crate) fn conntrack_entry(protocol: u8, ends: [(IpAddr, u16); 3], mac: MacAddr) -> Connection {
     let [client, service, backend] = ends.map(socket);
     let (segment, source, idle) = (SECURED, client.port, IdleTimeout::of(protocol));
-    Connection { segment, protocol, client, source, service, backend, station: mac, idle }
+    Connection { segment, protocol, client, source, service, backend, mac, idle }
 }
 
 /// The host at `VTEP`, which publishes a service with these backends.
@@ -259,8 +259,8 @@ fn ingress_host_sends_icmp_too_big_for_packets_above_the_tunnel_mtu() {
 fn set_direct_return(tables: &mut Tables, hop: Option<MacAddr>) {
     let addresses = [VTEP, VTEP6].map(|address| ip(address).into()).into();
     let hops = Arc::new(NextHops::new([((ip("0.0.0.0"), 0), hop), ((ip("::"), 0), hop)]));
-    let (underlay, station, returns) = (UNDERLAY, UNDERLAY_MAC, true);
-    let direct_egress = DirectEgress { underlay, station, addresses, hops, returns };
+    let (underlay, mac, returns) = (UNDERLAY, UNDERLAY_MAC, true);
+    let direct_egress = DirectEgress { underlay, mac, addresses, hops, returns };
     tables.direct = Some(Arc::new(direct_egress));
 }
 

@@ -156,7 +156,7 @@ fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() 
     let mut bench = bench(1).and(|tables| {
         let services = [(slots[0], 1), (slots[1], 2)].map(|(slot, endpoint)| {
             let socket = socket(v4_sock(endpoint, 100));
-            let backends = vec![Backend { socket, station: mac(endpoint), weight: 1 }];
+            let backends = vec![Backend { socket, mac: mac(endpoint), weight: 1 }];
             let service = Service::new(backends, Settings::of(UDP)).for_ports(&ports);
             (frontend_at(slot, *ports.start()), Arc::new(service))
         });

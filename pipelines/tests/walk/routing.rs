@@ -38,7 +38,7 @@ pub(crate) fn add_routing(tables: &mut Tables) {
         subnets.map(|(network, len, gateway)| Subnet::new((ip(network), len), Some(ip(gateway))));
     let row = tables.segment_mut(SECURED);
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateways)));
-    row.routes = Some(Arc::new(Routes { subnets: subnets.into(), lead_out: true }));
+    row.routes = Some(Arc::new(Routes { subnets: subnets.into(), has_egress: true }));
 }
 
 /// A datagram from port 0's endpoint, sent to the gateway's MAC address.
@@ -111,7 +111,9 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     assert_eq!(bench.reported_mtu(0, &oversized), 1_400);
     let spoofed_frame = packet([mac(0), GATEWAY], [v4_sock(1, 67), tuple[1]], UDP, b"I");
     assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
-    bench.change(|tables| (0..3).for_each(|port| tables.port_mut(port).bars = Bars::ISOLATED));
+    bench.change(|tables| {
+        (0..3).for_each(|port| tables.port_mut(port).isolation = Isolation::ISOLATED)
+    });
     assert_eq!(bench.send(0, &datagram(address(2, false))).dropped, ["isolated"]);
 }
 

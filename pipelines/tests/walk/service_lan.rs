@@ -25,7 +25,7 @@ enum Mode {
 }
 
 fn put_service(tables: &mut Tables, mode: Mode, is_standby: bool) {
-    let backend = Backend { socket: socket(MACHINE), station: MACHINE_MAC, weight: 1 };
+    let backend = Backend { socket: socket(MACHINE), mac: MACHINE_MAC, weight: 1 };
     let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(TCP) };
     let service = Service::new(vec![backend], settings);
     let listener = Listener { protocol: TCP, socket: socket(VIP) };
@@ -37,7 +37,7 @@ fn put_service(tables: &mut Tables, mode: Mode, is_standby: bool) {
     let services = Services::new([(listener, service)], []);
     tables.segment_mut(LEARNING).services =
         Some(Arc::new(services.with_lan(Some(lan), &Services::default())));
-    tables.port_mut(card()).bars = Bars::NONE.with(Features::CARD, true);
+    tables.port_mut(card()).features = Features::CARD;
 }
 
 /// A switch that has heard the machine's ARP message.
@@ -77,7 +77,8 @@ fn reply_returns_to_the_router_of_the_last_request() {
 #[test]
 fn direct_routing_changes_only_mac_addresses_and_follows_the_clients_flags() {
     let mut bench = balancer(Mode::Direct);
-    for (flags, phase) in [(SYN, Phase::Answered), (ACK, Phase::Open), (FIN | ACK, Phase::Closing)]
+    for (flags, phase) in
+        [(SYN, Phase::SynAckSent), (ACK, Phase::Open), (FIN | ACK, Phase::Closing)]
     {
         let expected = segment([GATEWAY, MACHINE_MAC], [CLIENT, VIP], Some(flags), 0);
         assert_eq!(bench.send(card(), &from_client(flags)).only(card()), expected);

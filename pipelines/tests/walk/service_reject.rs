@@ -39,7 +39,7 @@ fn published_port_without_a_backend_rejects_clients() {
 fn published_port_rejects_no_client_while_records_are_awaited() {
     let mut bench = ingress_host(&[]).and(|tables| {
         let subnets = vec![Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()))];
-        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, lead_out: false }));
+        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, has_egress: false }));
         tables.set_incomplete(SECURED, true);
     });
     for (protocol, payload) in [(TCP, &b""[..]), (TCP, b"odd"), (UDP, b"odd")] {

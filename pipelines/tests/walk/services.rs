@@ -17,7 +17,7 @@ type VipService = (Listener, Arc<Service>);
 pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> VipService {
     let backends = backends.iter().map(|&(port, weight)| {
         let socket = socket((ip_of(port, vip.contains(':')), 8080));
-        Backend { socket, station: mac(port), weight }
+        Backend { socket, mac: mac(port), weight }
     });
     let listener = Listener { protocol, socket: socket((ip(vip), 80)) };
     (listener, Arc::new(Service::new(backends.collect(), Settings::of(protocol))))
@@ -157,7 +157,7 @@ fn a_network_that_lacks_records_rejects_nothing_and_keeps_forwarding() {
     let mut bench = Bench::with(|tables| {
         set_services(tables, [service(VIPS[0], TCP, &[(1, 1)]), service(VIPS[2], TCP, &[])]);
         let subnets = vec![Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()))];
-        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, lead_out: false }));
+        tables.segment_mut(SECURED).routes = Some(Arc::new(Routes { subnets, has_egress: false }));
         tables.set_incomplete(SECURED, true);
     });
     let without_backend = request(1_000, VIPS[2], TCP, b"");
@@ -327,7 +327,7 @@ fn client_at_its_limit_keeps_connections_and_gets_no_new_ones() {
     let mut bench = bench();
     let send = |bench: &mut Bench, port| bench.send(0, &request(port, VIPS[0], TCP, b"")).dropped;
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
-    bench.change(|tables| tables.crowding = Arc::new(vec![neighbor(v4(0).into())]));
+    bench.change(|tables| tables.clients_over_limit = Arc::new(vec![neighbor(v4(0).into())]));
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
     assert_eq!(send(&mut bench, 1_001), ["client_limit"]);
 }

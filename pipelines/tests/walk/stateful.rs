@@ -121,7 +121,7 @@ fn bench() -> Bench {
 
 pub(crate) fn add_host_port(tables: &mut Tables) {
     let row = tables.port_mut(HOST_PORT.into());
-    (row.identity, row.bars) = (None, Bars::HOST_PORT);
+    (row.identity, row.isolation) = (None, Isolation::HOST_PORT);
     tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
 }
 

@@ -128,8 +128,7 @@ fn packet_above_the_tunnel_mtu_gets_an_icmp_error_from_the_local_switch() {
 #[test]
 fn a_network_that_fragments_passes_packets_up_to_its_own_mtu_into_tunnels() {
     let mut bench = Bench::with(overlay_over_v4).and(|tables| {
-        let network = tables.port_mut(HOST_STACK.0);
-        network.bars = network.bars.with(pipelines::tables::Features::FRAGMENTS, true);
+        tables.segment_mut(SECURED).flags = pipelines::tables::SegmentFlags::FRAGMENTS;
         tables.set_mtu(2, 1_450);
     });
     for (max_frame, too_long) in datagrams(70, 1_500).into_iter().zip(datagrams(70, 1_501)) {

@@ -33,7 +33,9 @@ use pipelines::tables::services::{Backend, Listener, Service, Services, Settings
 use pipelines::tables::snat::KernelEgress;
 use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
-use pipelines::tables::{self, Bars, Features, Identity, Port, Role, Segment, Tables, Unknown};
+use pipelines::tables::{
+    self, Features, Identity, Isolation, Port, Role, Segment, Tables, Unknown,
+};
 use rtrb::{Consumer, RingBuffer};
 
 use super::templates::{CLIENT_V4, PEER_V4};
@@ -168,12 +170,13 @@ impl TestSwitch {
         let (segment, protocol, now) = (SegmentId(0), protocol::TCP, self.now.tick());
         for source in 1..2_000 {
             let [client, service] = [socket(v4(98), source), socket(VIPS[0], SERVICE_PORT)];
-            let (backend, station, idle) = (socket(v4(1), SERVICE_PORT), mac(1), IdleTimeout::TCP);
+            let (backend, mac, idle) = (socket(v4(1), SERVICE_PORT), mac(1), IdleTimeout::TCP);
             let entry =
-                Connection { segment, protocol, client, source, service, backend, station, idle };
+                Connection { segment, protocol, client, source, service, backend, mac, idle };
             _ = self.connections.insert(&entry, now);
-            let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
-            for event in [Event::Accepted, Event::Spoken] {
+            let lookup =
+                Lookup { segment, protocol, client, direction: Target::ToService(service) };
+            for event in [Event::SynAck, Event::ClientData] {
                 self.connections.find(&lookup, now).inspect(|found| found.update(event, now));
             }
         }
@@ -409,7 +412,7 @@ fn build_tables() -> Tables {
         let segment = SegmentId([1, 1, 1, 2, 2, 3, 3][port.index()]);
         *tables.ports.row_mut(port.index()) = port_entry(port, segment);
         if let Some(key) = Key::new(segment, mac(number.to_be_bytes()[1])) {
-            tables.stations.insert(key, port);
+            tables.static_macs.insert(key, port);
         }
     }
     let [native, open, guarded] = VIDS.map(|number| Vid::new(number).expect("a VLAN"));
@@ -436,7 +439,7 @@ fn build_tables() -> Tables {
     add_features(&mut tables);
     let client_key =
         Neighbor { segment: SegmentId(1), address: IpAddr::from(OVER_LIMIT_CLIENT).into() };
-    tables.crowding = Arc::new(vec![client_key]);
+    tables.clients_over_limit = Arc::new(vec![client_key]);
     let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let (protocol, ports) = (Some(protocol::UDP), Some(0..=1023));
@@ -458,7 +461,7 @@ fn add_features(tables: &mut Tables) {
         [(0, guest), (3, Features::BLOCKED), (8, Features::CARD), (9, Features::CARD)]
     {
         let row = tables.ports.row_mut(port);
-        row.bars = row.bars.with(features, true);
+        row.features = row.features.with(features, true);
     }
 }
 
@@ -466,14 +469,14 @@ fn add_features(tables: &mut Tables) {
 /// traffic.
 fn add_egress(tables: &mut Tables) {
     for segment in [1, 2] {
-        let routes = Routes { subnets: Vec::new(), lead_out: true };
+        let routes = Routes { subnets: Vec::new(), has_egress: true };
         tables.segments.row_mut(segment).routes = Some(Arc::new(routes));
     }
-    tables.exit = Some(Arc::new(KernelEgress {
+    tables.shared_link = Some(Arc::new(KernelEgress {
         segment: SegmentId(2),
         port: PortId(4),
         next_hop: mac(4),
-        station: GATEWAY_MAC,
+        mac: GATEWAY_MAC,
         addresses: vec![v4(1).into(), v6(1).into()],
         host: vec![v4(14).into(), v6(14).into()],
     }));
@@ -500,17 +503,17 @@ fn add_overlay(tables: &mut Tables) {
         let template = Template::new(&Ends { macs, source, destination, port: 4789 });
         let hops = template.into_iter().filter(|_| port == TUNNELS[0]).collect();
         let networks = vec![
-            Network { segment, vni, sealed: false },
-            Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, sealed: true },
+            Network { segment, vni, encrypted: false },
+            Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, encrypted: true },
         ];
         let underlay = Arc::clone(&underlay);
         let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap_or(Mtu::ETHERNET));
         *tables.ports.row_mut(port.index()) =
-            Port { role, mtu, bars: Bars::PEER, ..Port::default() };
+            Port { role, mtu, isolation: Isolation::PEER, ..Port::default() };
         tables.peers.insert(IpAddr::from(vtep).into(), port);
         let fdb_key = Key::new(segment, mac(remote)).expect("a unicast MAC");
-        tables.stations.insert(fdb_key, port);
+        tables.static_macs.insert(fdb_key, port);
         for address in [IpAddr::from(v4(remote)), v6(remote).into()] {
             tables.neighbors.insert(Neighbor { segment, address: address.into() }, mac(remote));
         }
@@ -539,7 +542,7 @@ fn services() -> Services {
     // backend.
     let backends = std::iter::once((CLIENT_V4, 0)).chain(std::iter::repeat((PEER_V4, 1)));
     let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
-        let backend = Backend { socket: socket_at(address), station: mac(port), weight: 1 };
+        let backend = Backend { socket: socket_at(address), mac: mac(port), weight: 1 };
         [protocol::TCP, protocol::SCTP].map(|protocol| {
             let listener = Listener { protocol, socket: socket_at(vip) };
             (listener, Arc::new(Service::new(vec![backend], Settings::of(protocol))))
@@ -577,7 +580,7 @@ fn port_entry(port: PortId, segment: SegmentId) -> Port {
         vlan: Vid::new(VIDS[usize::from(port.0 % 3)]),
         identity: has_identity.then(|| Arc::new(identity)),
         learns: !has_identity,
-        bars: if segment.0 == 3 { Bars::ISOLATED } else { Bars::NONE },
+        isolation: if segment.0 == 3 { Isolation::ISOLATED } else { Isolation::NONE },
         mac_limit: 7,
         storm: (port.0 == 2).then(|| Arc::new(RateLimiter::new(20))),
         ..Port::default()

@@ -162,7 +162,7 @@ fn multicast_frames() -> Vec<Vec<u8>> {
     push_ipv4(MULTICAST_GROUP, IpNumber::UDP, &[0; 67]);
     push_ipv4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
     let records = [Interest::Wanted, Interest::Left]
-        .map(|interest| Record { group: MULTICAST_GROUP.into(), wish: interest });
+        .map(|interest| Record { group: MULTICAST_GROUP.into(), interest });
     push_ipv4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
     push_ipv4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
     for (kind, group) in [(143, 0x16), (130, 1)] {

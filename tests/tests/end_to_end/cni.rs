@@ -188,7 +188,7 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     let low_rate = json!({ "bandwidth": { "ingressRate": 67 } });
     assert_error(cni_add(low_rate.clone()), 100, &["67bps"]);
     assert_eq!(runtime.run("DEL", &late_pod, &with_runtime_config(&low_rate)), Ok(Value::Null));
-    assert_error(cni_add(json!({ "ips": ["10.67.0.1"] })), 100, &["10.67.0.1"]);
+    assert_error(cni_add(json!({ "ips": ["10.67.0.1"] })), 7, &["10.67.0.1"]);
     let mut mappings = runtime_config["portMappings"].clone();
     assert_error(cni_add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
@@ -392,48 +392,54 @@ fn podman_container(testbed: &Testbed<Overlay>, network: &Value) -> (Container, 
 }
 
 #[test]
-fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
+fn podmans_ipv6_flag_generates_a_subnet_or_is_refused() {
     let (testbed, runtime) = start();
+    testbed.on(0).run("network create plain --subnet 10.72.0.0/24");
     for (name, subnet, options, has_ipv6) in [
         ("bare", None, json!({}), true),
         ("dual", Some("10.69.0.0/24"), json!({}), true),
         ("small", Some("10.70.0.0/24"), json!({ "mtu": "1200" }), false),
-        ("existing", None, json!({ "name": "small", "mtu": "1200" }), false),
+        ("existing", None, json!({ "name": "plain", "mtu": "1500" }), false),
         ("overlay", Some("10.71.0.0/24"), json!({ "driver": "overlay", "vni": "67" }), false),
     ] {
         let mut network = podman_network(&testbed, options);
         (network["name"], network["ipv6_enabled"]) = (name.into(), true.into());
+        network["routes"] = json!([]);
         network["subnets"] = subnet.iter().map(|subnet| json!({ "subnet": subnet })).collect();
-        let (created, warnings) = runtime.run_with_warnings(&["create"], &network);
-        assert_eq!(created["ipv6_enabled"], has_ipv6, "{name}");
-        assert_eq!(warnings.contains("ignoring --ipv6"), !has_ipv6, "{name}: {warnings}");
+        let created = runtime.run_netavark(&["create"], &network);
+        if !has_ipv6 {
+            assert_contains(&created.unwrap_err().to_string(), "--ipv6");
+            testbed.on(0).error_of(&format!("network inspect {name}"));
+            continue;
+        }
+        let created = created.unwrap();
+        assert_eq!(created["ipv6_enabled"], true, "{name}");
         let (container, _) = podman_container(&testbed, &created);
-        let addresses = container.exec("ip address show eth0");
-        assert_eq!(addresses.contains("inet6 fd"), has_ipv6, "{name}: {addresses}");
-        assert!(addresses.contains("inet 10."), "{name}: {addresses}");
+        assert_contains_all(&container.exec("ip address show eth0"), &["inet6 fd", "inet 10."]);
     }
 }
 
 #[test]
-fn podmans_unsupported_routes_cause_warnings() {
+fn podmans_routes_are_installed_or_refused() {
     let testbed = Testbed::start(overlay_hosts(&[1, 1]));
     let mut network = podman_network(&testbed, json!({}));
     network["routes"] = json!([
         { "destination": "198.51.100.0/24", "gateway": "10.69.0.9", "metric": 67 },
         { "destination": "198.51.100.0/24", "gateway": "10.69.0.8", "metric": 257 },
         { "destination": "0.0.0.0/0", "gateway": "10.69.0.7", "metric": 2000 },
-        { "destination": "203.0.113.0/25", "gateway": "192.0.2.1" },
-        { "destination": "203.0.113.128/25" },
     ]);
     let created = Runtime::create().run_netavark(&["create"], &network).unwrap();
-    let (container, warnings) = podman_container(&testbed, &created);
-    assert_eq!(warnings.matches("the route to").count(), 2, "{warnings}");
+    let (container, _) = podman_container(&testbed, &created);
     assert_contains_all(
         &container.exec("ip route"),
         &["10.69.0.8 dev eth0 metric 257", "default via 10.69.0.7 dev eth0 metric 2000"],
     );
     assert!(container.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     assert!(container.exec("ip route get 203.0.113.129").contains("via 10.69.0.254"));
+
+    network["routes"] = json!([{ "destination": "203.0.113.128/25" }]);
+    let error = Runtime::create().run_netavark(&["create"], &network).unwrap_err();
+    assert_contains(&error.to_string(), "--route needs a gateway");
 }
 
 #[test]

@@ -260,10 +260,10 @@ fn only_an_unconditional_last_drop_counts_as_the_policy_and_only_with_the_settin
         hosts.host().retry("iptables -S FORWARD | tail -2 | head -1 | grep heddle:");
         hosts.wait_until_blocked("192.0.2.11:8081");
         hosts.assert_served("192.0.2.11:8080", "web");
-        hosts.run("sed -i 's/^defaults/#&/' /etc/heddle/heddle.toml && heddle reload");
+        hosts.run("sed -i 's/^last_drop_is_policy/#&/' /etc/heddle/heddle.toml && heddle reload");
         hosts.wait_until_blocked("192.0.2.11:8080");
         assert_contains(&hosts.run("heddle doctor || true"), "last_drop_is_policy = true");
-        hosts.run("sed -i 's/^#defaults/defaults/' /etc/heddle/heddle.toml && heddle reload");
+        hosts.run("sed -i 's/^#last_drop/last_drop/' /etc/heddle/heddle.toml && heddle reload");
     }
 }
 
@@ -273,7 +273,7 @@ fn allow_rules_are_in_place_before_the_policy_becomes_drop() {
     hosts.run("iptables -P FORWARD ACCEPT");
     hosts.create_network("app", "-o com.docker.network.bridge.name=brapp");
     hosts.host().retry("iptables -S FORWARD | grep 'brapp.*heddle:'");
-    hosts.run("sed -i 's/^defaults/#&/' /etc/heddle/heddle.toml && heddle reload");
+    hosts.run("sed -i 's/^last_drop_is_policy/#&/' /etc/heddle/heddle.toml && heddle reload");
     hosts.host().retry("! iptables -S FORWARD | grep heddle:");
 }
 

@@ -217,18 +217,16 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
 }
 
 #[test]
-fn doctor_reports_drop_rules_for_a_subnet_and_for_the_egress_device() {
+fn doctor_reports_a_drop_rule_for_a_subnet() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_toml(OWN_FIREWALL_AND_SERVICE));
     setup.testbed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
-    setup.testbed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = setup.doctor();
-    let [subnet_check, link_check] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
-        checks.iter().find(|check| check.check == "firewall" && check.subject == subject).unwrap()
-    });
+    let subnet_check = checks
+        .iter()
+        .find(|check| check.check == "firewall" && check.subject == "10.200.1.0/24")
+        .unwrap();
     assert!(subnet_check.detail.starts_with("rule 1 of chain FORWARD"), "{subnet_check:?}");
     assert_eq!(subnet_check.fix.as_deref(), Some("if that is not intended, change that rule"));
-    assert!(link_check.detail.starts_with("rule 2 of chain FORWARD"), "{link_check:?}");
-    assert_eq!(link_check.status, Warning);
 }
 
 #[test]

@@ -37,6 +37,50 @@ fn the_pages_show_the_example_files() {
     assert_contains(&read(BALANCER_PAGE), &read("examples/keepalived.conf"));
 }
 
+/// What the pages put before their blocks that are no whole files.
+const FRAGMENT_CONTEXTS: [&str; 5] = [
+    "[[network]]\nname = 'lan'\ndriver = 'bridge'\nparent = 'eth0'\nsubnets = ['192.0.2.0/24']\ngateway = '192.0.2.2'\n",
+    "[[network]]\nname = 'vlan10'\ndriver = 'vlan'\nparent = 'eth0'\nvlan = 10\n",
+    "[host]\nworkers = [0]\n[underlay]\n[[peer]]\nname = 'host-b'\naddress = '192.0.2.12'\n",
+    "[[network]]\nname = 'n'\ndriver = 'bridge'\n",
+    "[[network]]\nname = 'n'\ndriver = 'bridge'\nsubnets = ['10.0.9.0/24']\n[[service]]\nname = 's'\nnetwork = 'n'\nports = ['53/udp']\n",
+];
+
+#[test]
+fn every_example_and_toml_block_passes_check_without_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("heddle.toml");
+    for (name, digits) in [("a-to-b.sa", "67"), ("b-to-a.sa", "76")] {
+        base::files::write_private(directory.path(), name, &digits.repeat(20)).unwrap();
+    }
+    let key_files = format!("key_file  = \"{}", directory.path().display());
+    let find = ["README.md", "docs", "examples", "-name", "*.md", "-o", "-name", "*.toml"];
+    let paths = stdout_of(Command::new("find").args(find).current_dir(ROOT));
+    let mut count = 0;
+    for (path, text) in paths.lines().map(|path| (path, read(path))) {
+        let blocks = text.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+        for block in blocks.chain(path.ends_with(".toml").then_some(&*text)) {
+            let block = block.replace(&"0".repeat(64), &"6".repeat(64));
+            let block = block.replace("key_file  = \"/etc/heddle", &key_files);
+            let check = |context: &str| {
+                fs::write(&file, format!("{context}{block}")).unwrap();
+                let output =
+                    Command::new(heddle()).args(["check", "--config"]).arg(&file).output().unwrap();
+                output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+            };
+            let summary = [""].into_iter().chain(FRAGMENT_CONTEXTS).find_map(check);
+            let summary =
+                summary.unwrap_or_else(|| panic!("{path} has an invalid block:\n{block}"));
+            assert!(
+                !summary.contains("warning") && !summary.contains("note:"),
+                "{path}: {summary}"
+            );
+            count += 1;
+        }
+    }
+    assert!(count > 20, "{count}");
+}
+
 #[test]
 fn the_generator_measures_the_switch_of_the_readme() {
     let testbed = Testbed::<Lan<2>>::lan();

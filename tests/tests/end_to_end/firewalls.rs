@@ -38,7 +38,7 @@ fn plan(firewall: &str) -> Plan {
     let ports = [json!({ "target": PORT, "published": PUBLISHED_PORT })];
     let spec = json!({ "vip": "10.200.1.200", "ports": ports, "backends": [{ "endpoint": "a" }] });
     let toml = service_toml("front", spec) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
-    Plan::new().network("web", "").port("a", &toml)
+    Plan::new().network("web", Plan::GATEWAYS).port("a", &toml)
 }
 
 /// Returns a host on which heddle has not started yet, and the outside host.
@@ -306,7 +306,7 @@ fn check_lan_routing(has_host_port: bool) {
     wait_for_eq("the LAN is routed", &[true; 2], is_routed);
     assert!(!has_advice());
     assert_contains(&testbed.error_of("endpoint update card --lan=false"), "`lan = true`");
-    testbed.run("network create closed --subnet 10.0.9.0/24 --internal");
+    testbed.run("network create closed --subnet 10.0.9.0/24 --gateway 10.0.9.1 --internal");
     assert_contains(&testbed.error_of("endpoint update card --network closed"), "route_lan");
     let mut stream = open(&lan, (OUTSIDE_IPS[0], PORT));
     testbed.run("endpoint update card --route-lan=false");
@@ -415,10 +415,12 @@ fn check_beside_docker(docker_is_first: bool) {
 
 #[test]
 fn the_saved_ruleset_reloads_even_if_the_device_name_has_special_characters() {
-    let testbed = Testbed::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
-    let ruleset = eventually("the table is installed", || {
-        Some(testbed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))
+    // Only a first start refuses the name.
+    let mut testbed = Testbed::start(plan("own"));
+    testbed.set_plan(plan("own\"\ndevice = '1a\"b;c'\n#"));
+    testbed.restart(Exit::Killed);
+    wait_until("the table is installed", || {
+        testbed.host().sh("nft list ruleset").contains("table inet _1a_b_c {")
     });
-    assert_contains(&ruleset, "table inet _1a_b_c {");
     testbed.host().sh("nft list ruleset | nft --check --file -");
 }

@@ -147,7 +147,8 @@ fn a_loop_between_lan_ports_is_blocked() {
 fn a_lan_reaches_a_vip_and_cannot_take_the_addresses_of_its_network() {
     let backends = ["a", "b"].map(|name| json!({ "endpoint": name }));
     let service = json!({ "vip": VIPS, "ports": [ECHO_PORT], "backends": backends });
-    let mut testbed = Testbed::start(Plan::pair("").extra_toml(&service_toml("front", service)));
+    let mut testbed =
+        Testbed::start(Plan::pair(Plan::GATEWAYS).extra_toml(&service_toml("front", service)));
     for (number, port) in ["a", "b"].into_iter().enumerate() {
         serve(testbed.netns(port), ECHO_PORT, number);
     }

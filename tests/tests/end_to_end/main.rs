@@ -82,6 +82,7 @@ mod overlay;
 mod overlay_changes;
 mod overlay_host;
 mod overlay_offload;
+mod overlay_services;
 mod ovs;
 mod parent_offload;
 mod perf;

@@ -39,7 +39,9 @@ impl Generator {
     }
 
     fn send(&self, options: &[&str]) -> Document {
-        perf_report(&[&["gen", "--json"], &self.arguments.to_args()[..], options].concat())
+        let mut command = Command::new(heddle());
+        command.args(["gen", "--json"]).args(self.arguments.to_args()).args(options);
+        serde_json::from_str(&stdout_of(&mut command)).unwrap()
     }
 }
 

@@ -46,7 +46,7 @@ fn spoof_until_reported(testbed: &Testbed, port: &str) -> Vec<String> {
 #[test]
 fn a_port_that_drops_nearly_everything_is_named_until_it_forwards() {
     let plan = Plan::pair("").with_all_ports_as(Kind::DevicePacket);
-    let plan = plan.port("confined", r#"acl = ["allow icmp"]"#);
+    let plan = plan.port("confined", r#"acl = ["allow icmp", "deny any to any"]"#);
     let plan = plan.vlan("tagged", &format!("parent = \"{NIC}\"\nvlan = 10"));
     let mut testbed = Testbed::prepare(plan);
     let lan = testbed.add_lan(1500, &[]);

@@ -89,6 +89,37 @@ fn a_stored_rule_that_has_become_invalid_fails_closed_until_it_is_corrected() {
 }
 
 #[test]
+fn an_unreadable_state_file_stops_a_start_unless_heddle_can_rebuild_it() {
+    let mut testbed = Testbed::start(plan("", ""));
+    let state = testbed.directory().join("state");
+    fs::write(state.join("health-1.json"), "{").unwrap();
+    testbed.restart(Exit::Killed);
+    testbed.wait_until_running();
+    assert_contains(&testbed.switch().log_tail(), "health-1.json");
+    fs::write(state.join("guests-1.json"), "{").unwrap();
+    assert_contains_all(
+        &testbed.upgrade(&[]).unwrap_err(),
+        &["guests-1.json", "Restore it from a backup"],
+    );
+}
+
+#[test]
+fn the_api_refuses_keys_that_could_have_no_effect() {
+    let testbed = Testbed::start(plan("isolated = true", ""));
+    let service = |keys: Value| {
+        let mut body = json!({ "name": "s", "network": "web", "ports": [80] });
+        body.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+        testbed.create("services", &body).unwrap_err()
+    };
+    assert_contains(&service(json!({ "balnce": "local_first" })), "did you mean `balance`");
+    assert_contains(&service(json!({ "backends": ["10.0.9.7:0"] })), "has port 0");
+    for (network, cause) in [("shop", "remove `isolated`"), ("web", "default gateway")] {
+        let body = json!({ "name": "lan", "network": network, "kind": "device", "device": "eth7", "lan": true });
+        assert_contains(&testbed.create("endpoints", &body).unwrap_err(), cause);
+    }
+}
+
+#[test]
 fn show_rules_says_that_an_empty_list_denies_everything() {
     let testbed = Testbed::start(Plan::new().network("web", "").port("a", "acl = []"));
     let text = testbed.run("show rules");

@@ -160,7 +160,7 @@ fn health_checks_detect_backend_failure_and_recovery() {
     let [a, _b] = BACKENDS.map(|backend| start_server(&testbed, backend));
     // The backends send a single letter, which is not a valid HTTP response, and do not listen on
     // UDP. Only the TCP check can pass.
-    for (check, expected) in [("tcp", "answered"), ("http", "no answer"), ("udp", "refused")] {
+    for (check, expected) in [("tcp", "answered"), ("http", "not HTTP"), ("udp", "refused")] {
         let health_flag = format!(" --health {check},interval=100ms,timeout=100ms,rise=2,fall=2");
         create_service(&testbed, &health_flag);
         wait_until(check, || {

@@ -95,7 +95,7 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
 
     let set_routing = |value: &str| {
         host.run(&format!(
-            "sed -i '/^defaults\\|^route_swarm_subnets/d; s/^swarm_setup.*/&\\n{value}/' /etc/heddle/heddle.toml && heddle reload"
+            "sed -i '/^route_swarm_subnets/d; s/^swarm_setup.*/&\\n{value}/' /etc/heddle/heddle.toml && heddle reload"
         ));
     };
     set_routing("route_swarm_subnets = true");
@@ -106,10 +106,7 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
     );
     assert_contains(&host.run("heddle doctor || true"), "route_swarm_subnets = false");
     check_network();
-    set_routing("route_swarm_subnets = false");
+    set_routing("");
     check_site();
     check_network();
-    // A file of an earlier version lacks the key.
-    set_routing("");
-    assert_eq!(host.retry(&curl("", "10.0.1.5")), "task 10.0.1.1");
 }

@@ -127,7 +127,7 @@ fn report_data_path(host: &Machine, address: &str, bound: &str) {
 }
 
 fn put_swarm(host: &Machine, part: &str, body: &Value) {
-    let socket = config::Host::default().api;
+    let socket = config::HostConfig::default().api;
     host.run(&format!(
         "curl --fail-with-body --silent --unix-socket {} --request PUT --json '{body}' \
          http://heddle/v1/swarm/{part}",

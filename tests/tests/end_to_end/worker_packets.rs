@@ -90,7 +90,11 @@ fn the_kernel_serves_many_outside_clients_and_one_over_its_limit_is_refused() {
 fn a_host_without_endpoints_offloads_the_ports_that_it_relays() {
     let plan = overlay_hosts(&[0, 1]).with_kernel_host(0);
     let service = published_service(plan.addresses(0)[0], ECHO_PORT, 8080);
-    let testbed = Testbed::start(plan.with_toml(&service));
+    let mut testbed = Testbed::start(plan.with_toml(&service));
+    // No remote endpoint puts the relaying host into the network.
+    testbed.reconfigure(1, |text| {
+        text.replacen("[[network]]\n", "[[network]]\npeers = ['host-1']\n", 1)
+    });
     serve(testbed.container(0), ECHO_PORT, 0);
     let (outside, server) = (testbed.host(OUTSIDE_HOST), (testbed.host_address(0), 8080));
     wait_for_server(outside, server);

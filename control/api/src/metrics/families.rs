@@ -267,6 +267,7 @@ fn write_conntrack(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.add_value("connections_limit", help, snapshot.connections_limit);
     for (name, count) in snapshot.balancing.named_values() {
         let help = descriptions::describe(&format!("balancing.{name}"));
+        let name = if name == "begun" { "created" } else { name };
         page.add_value(&format!("connections_{name}_total"), help, count);
     }
 }
@@ -280,9 +281,17 @@ fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
         ("dns_forwarded_total", "Queries forwarded to upstream resolvers.", queries.forwarded),
         ("dns_failed_total", "Queries that no upstream resolver answered.", queries.failed),
         ("dns_refused_total", "Malformed or unsupported queries.", queries.refused),
-        ("dns_crowded_total", "Queries rejected because too many were in flight.", queries.crowded),
+        (
+            "dns_overload_drops_total",
+            "Queries rejected because too many were in flight.",
+            queries.crowded,
+        ),
         ("dns_lost_answers_total", "Responses that could not be sent.", queries.lost),
-        ("dns_strange_answers_total", "Upstream responses that matched no query.", queries.strange),
+        (
+            "dns_unexpected_responses_total",
+            "Upstream responses that matched no query.",
+            queries.strange,
+        ),
     ] {
         page.add_value(name, help, count);
     }

@@ -137,9 +137,11 @@ pub(crate) fn protocol_label(protocol: u8) -> &'static str {
 pub(crate) const fn state_label(phase: Phase) -> &'static str {
     match phase {
         Phase::Vacant | Phase::Filling => "-",
-        Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => "opening",
+        Phase::Opening | Phase::SynAckSent | Phase::SynAckRepeated | Phase::FinSynAckRepeated => {
+            "opening"
+        }
         Phase::Open => "open",
-        Phase::ClientDone | Phase::BackendDone => "half closed",
-        Phase::Closing | Phase::ClientGone | Phase::BackendGone => "closing",
+        Phase::ClientFin | Phase::BackendFin => "half closed",
+        Phase::Closing | Phase::ClientReset | Phase::BackendReset => "closing",
     }
 }

@@ -135,12 +135,12 @@ pub(super) fn origin(origin: Origin) -> String {
 fn port_row(switch: &Switch, port: &switch::plane::Port) -> Port {
     let (state, reason) = match &port.device {
         Device::Waiting { reason, .. } => (State::Waiting, Some(reason.clone())),
-        Device::Tap { .. } | Device::Driven { .. } | Device::Memory(_) => {
+        Device::Tap { .. } | Device::Socket { .. } | Device::Memory(_) => {
             (State::Serving, problem_of(switch, port))
         }
     };
     let (io, mac) = match &port.device {
-        Device::Driven { drive, link, .. } => (Some(drive.to_string()), link.mac.to_string()),
+        Device::Socket { drive, link, .. } => (Some(drive.to_string()), link.mac.to_string()),
         _ => (port.vhost_user_status().as_ref().map(describe_vhost_user), String::new()),
     };
     let row = Port {
@@ -201,7 +201,7 @@ fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
     }
     let Some(guest) = switch.inventory.objects().guest(port.name()) else {
         let link_fault = port.link_fault().map(|fault| fault.to_string());
-        return link_fault.or_else(|| port.narrow.as_ref().map(ToString::to_string));
+        return link_fault.or_else(|| port.mtu_mismatch.as_ref().map(ToString::to_string));
     };
     if let Some(status) = port.vhost_user_status() {
         if let Some(problem) = status.problem {

@@ -134,7 +134,7 @@ fn checked_ports(switch: &Switch, service: &Service) -> Vec<CheckedPort> {
     if spec.health.as_ref().is_none_or(is_obvious) {
         return Vec::new();
     }
-    let backends = || spec.backends.iter().zip(&service.standings);
+    let backends = || spec.backends.iter().zip(&service.backend_statuses);
     let ports = BTreeSet::from_iter(service.ports.iter().map(|listener| listener.port));
     let pairs = ports.into_iter().flat_map(|port| backends().map(move |backend| (port, backend)));
     let to_row = |(port, (backend, status)): (u16, (&service::Backend, &BackendStatus))| {
@@ -434,7 +434,7 @@ fn backend_rows(
     let model = switch.inventory.objects();
     let segment = service.segment;
     let weighted_backends =
-        model.weighted_backends_at(service, Some((v4, port.port))).zip(&service.standings);
+        model.weighted_backends_at(service, Some((v4, port.port))).zip(&service.backend_statuses);
     let row = |(backend, eligibility, weight): (&service::Backend, _, _), status: BackendStatus| {
         let resolved = model.backend(segment, &backend.target, (v4, port.port));
         let resolved = resolved.filter(|_| service.spec.backend_network.is_none());

@@ -148,8 +148,8 @@ impl Allocations {
         }
         match op {
             AllocRequest::Review => Ok(Grant::All(self.held_by(host))),
-            // `Attend` only reports which networks a host is in, so there is nothing to allocate.
-            AllocRequest::Attend { .. } => Ok(Grant::Done),
+            // The replicated state has applied these, and they allocate nothing here.
+            AllocRequest::Attend { .. } | AllocRequest::Catalog(_) => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
                 let subnets = self.new_subnets(&name, subnets, underlay)?;
                 let vni = self.allocate_vni(&name, vni, now)?;

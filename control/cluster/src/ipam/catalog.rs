@@ -3,17 +3,10 @@
 //! the cluster's settings and shortages of addresses, protocol 5 the settings of floating addresses,
 //! and protocol 6 the workers that have created networks and services.
 //!
-//! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
-//! envelopes, under names that start with `/`. No network has such a name.
-//!
-//! | content | envelope | name |
-//! |---|---|---|
-//! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
-//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME`, `/floating`, `/creator/NAME` |
-//!
-//! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
-//! with their view. A change has its own [permissions](crate::state::permissions), not those of its
-//! envelope.
+//! A view lists each [`CatalogEntry`] among its networks, so that the entry reaches hosts
+//! incrementally, and is stored with their view. Its name starts with `/`, as no network's does:
+//! `/service/NAME`, `/node/HOST`, `/network/NAME`, `/settings`, `/shortage/NAME`, `/floating` or
+//! `/creator/NAME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -186,20 +179,9 @@ impl SwarmObject {
 }
 
 impl CatalogChange {
-    /// Encodes this change as an allocation request for the managers.
-    pub fn to_request(&self) -> AllocRequest {
-        let name = CHANGE_REQUEST_NAME.to_owned();
-        let settings = to_json(self);
-        AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
-    }
-
-    /// Decodes the catalog change in an allocation request; `None` for an ordinary request.
-    pub(crate) fn from_request(request: &AllocRequest) -> Option<Self> {
-        let AllocRequest::CreateNetwork { name, subnets: None, settings, .. } = request else {
-            return None;
-        };
-        let is_catalog_change = name == CHANGE_REQUEST_NAME && settings.len() <= MAX_CHANGE_BYTES;
-        is_catalog_change.then(|| serde_json::from_str(settings).ok()).flatten()
+    /// This change as a request for the managers.
+    pub fn into_request(self) -> AllocRequest {
+        AllocRequest::Catalog(self)
     }
 
     /// The protocol version that introduced this change.
@@ -234,6 +216,7 @@ impl CatalogChange {
 
     pub(crate) fn is_within_limits(&self) -> bool {
         match self {
+            _ if to_json(self).len() > MAX_CHANGE_BYTES => false,
             Self::PutService {
                 service: ServiceDefinition { name, network, swarm, .. }, ..
             } => {
@@ -437,9 +420,8 @@ fn to_json(value: &impl Serialize) -> String {
 pub(crate) const SERVICE_PREFIX: &str = "/service/";
 pub(crate) const CREATOR_PREFIX: &str = "/creator/";
 pub(crate) const SETTINGS_NAME: &str = "/settings";
-const CHANGE_REQUEST_NAME: &str = "/catalog";
 /// The size limit of one encoded change. It fits a service with the maximum number of backends.
-const MAX_CHANGE_BYTES: usize = 256 << 10;
+pub(crate) const MAX_CHANGE_BYTES: usize = 256 << 10;
 /// The total size limit of all service definitions, chosen so that a full cluster view fits into
 /// one RPC response.
 pub(super) const MAX_TOTAL_BYTES: usize = 12 << 20;

@@ -70,13 +70,11 @@ impl HeldGrants {
     }
 
     pub(crate) fn apply_release(&mut self, op: &AllocRequest) {
-        if let Some(CatalogChange::ReturnSpares { network, addresses }) =
-            CatalogChange::from_request(op)
-        {
-            self.slices
-                .retain(|block| block.network != network || !addresses.contains(&block.first));
-        }
         match op {
+            AllocRequest::Catalog(CatalogChange::ReturnSpares { network, addresses }) => {
+                self.slices
+                    .retain(|block| block.network != *network || !addresses.contains(&block.first));
+            }
             AllocRequest::Return { network, first } => {
                 self.slices.retain(|block| block.network != *network || block.first != *first);
             }

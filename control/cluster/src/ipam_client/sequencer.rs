@@ -39,9 +39,9 @@ impl<Context> RequestSequencer<Context> {
             self.in_flight.extend(self.queued.drain(..batch_len));
             self.serial += u64::from(batch_len > 0);
         }
-        let asks: Vec<_> = self.in_flight.iter().map(|(_, op)| op.clone()).collect();
+        let requests: Vec<_> = self.in_flight.iter().map(|(_, op)| op.clone()).collect();
         let Self { host, session, serial, .. } = *self;
-        (!asks.is_empty()).then_some(Request { host, session, serial, asks })
+        (!requests.is_empty()).then_some(Request { host, session, serial, requests })
     }
 
     /// Handles a refused request: drops its operations for which `is_kept` is false and returns
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(sequencer.withdraw(|op| *op == AllocRequest::Review), [2]);
         let retry = sequencer.request().unwrap();
         assert_eq!(retry.serial, refused_request.serial + 1);
-        assert_eq!(retry.asks, [AllocRequest::Review]);
+        assert_eq!(retry.requests, [AllocRequest::Review]);
     }
 
     #[test]

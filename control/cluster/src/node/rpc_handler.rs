@@ -22,7 +22,7 @@ use super::rollback::{RevisionClaim, RollbackDetector};
 use super::status::{LocalStatus, MemberRpc, STATUS_TIMEOUT, StatusRequest};
 use crate::epoch::Epoch;
 use crate::ipam::allocator::AllocRequest;
-use crate::ipam::catalog::{CatalogChange, SwarmObject};
+use crate::ipam::catalog::SwarmObject;
 use crate::pki::certificate::{Authority, HostClaims, der};
 use crate::pki::token::swarm_node_of;
 use crate::pki::trust::Authenticated;
@@ -322,17 +322,17 @@ impl Manager {
     }
 
     /// Checks the permissions of the requesting host against the current state.
-    async fn authorize(&self, Request { host, asks, .. }: &Request) -> Result<(), RpcError> {
-        if !asks.iter().any(AllocRequest::needs_permission) {
+    async fn authorize(&self, Request { host, requests, .. }: &Request) -> Result<(), RpcError> {
+        if !requests.iter().any(AllocRequest::needs_permission) {
             return Ok(());
         }
         self.ensure_caught_up().await?;
-        for request in asks {
+        for request in requests {
             self.machine.latest_view().authorize(*host, request).map_err(RpcError::refused)?;
             // Such a change could replace a definition that is committed after this check.
-            let expected =
-                CatalogChange::from_request(request).and_then(|change| change.expected_revision());
-            if expected > Some(self.machine.state().revision()) {
+            if let AllocRequest::Catalog(change) = request
+                && change.expected_revision() > Some(self.machine.state().revision())
+            {
                 return Err(RpcError::refused(
                     "the change expects a revision that does not exist yet",
                 ));

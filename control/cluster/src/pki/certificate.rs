@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use base::secret_string::SecretString;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{
@@ -16,7 +17,6 @@ use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use crate::epoch::Epoch;
-use crate::state::seal::SealKey;
 use crate::{HostId, Role};
 
 /// The validity period of a host certificate.
@@ -102,8 +102,9 @@ impl Authority {
         Ok(Self { certificate, key: SecretString(key.serialize_pem()) })
     }
 
-    pub(crate) fn seal_key(&self) -> SealKey {
-        SealKey::derive(&self.key)
+    /// A secret for one purpose, which only the holders of this CA's key can derive.
+    pub(crate) fn derive_secret(&self, purpose: &str) -> hmac::Tag {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.key.0.as_bytes()), purpose.as_bytes())
     }
 
     /// Issues a certificate in PEM for the public key of `peer_cert`. `now` is the Unix time.

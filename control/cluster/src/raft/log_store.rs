@@ -86,7 +86,7 @@ struct CachedEntry {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The last log ID and membership that the snapshot includes.
-    pub meta: SnapshotMeta<HostId, BasicNode>,
+    pub(crate) meta: SnapshotMeta<HostId, BasicNode>,
     /// The state in JSON.
     pub state: Box<serde_json::value::RawValue>,
 }

@@ -166,7 +166,7 @@ impl Manager {
                 return Err(RpcError::Elsewhere(None));
             }
         }
-        let command = Command { time: since_epoch(), wish: operation };
+        let command = Command { time: since_epoch(), operation };
         match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
             Ok(Ok(response)) => Ok(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
@@ -262,7 +262,7 @@ impl Manager {
         if force {
             return self.propose(RaftOperation::Renew(secret)).await;
         }
-        self.propose(RaftOperation::Turn { secret, is_wished: force }).await
+        self.propose(RaftOperation::RotateGossipKey { secret, is_forced: force }).await
     }
 
     /// Makes the next pending change to the Raft voters and learners. Returns whether this manager

@@ -281,8 +281,7 @@ mod tests {
 
     async fn apply(machine: &StateMachine, index: u64, operation: RaftOperation) {
         let log_id = LogId::new(CommittedLeaderId::new(1, HostId(1)), index);
-        let payload =
-            EntryPayload::Normal(Command { time: Duration::from_secs(index), wish: operation });
+        let payload = EntryPayload::Normal(Command { time: Duration::from_secs(index), operation });
         machine.clone().apply([Entry { log_id, payload }]).await.unwrap();
     }
 

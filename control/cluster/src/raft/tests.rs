@@ -105,7 +105,7 @@ impl Cluster {
         // Chunks must not split a character.
         let body = "€".repeat(BODY_BYTES / 3);
         let service = ServiceDefinition { name, network: "web".into(), body, ..Default::default() };
-        self.allocate(CatalogChange::PutService { service, expected }.to_request()).await;
+        self.allocate(CatalogChange::PutService { service, expected }.into_request()).await;
         sleep(Duration::from_millis(100)).await;
     }
 

@@ -52,7 +52,7 @@ pub(crate) struct SyncRequest {
     /// set versions in `networks` are compared.
     pub(crate) known: Option<SetVersion>,
     pub(crate) networks: BTreeMap<u32, NetworkQuery>,
-    /// How long to wait for a change. Earlier releases ignore it, and wait for
+    /// How long to wait for a change. Without it, the wait is
     /// [`ANTI_ENTROPY_INTERVAL`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wait: Option<Duration>,

@@ -58,7 +58,7 @@ impl Calls {
     /// Records the start of a call, unless it is a retry.
     pub(super) fn record_start(&mut self, world: &World, request: &Request) {
         let (host, key) = (request.host, (request.session.start, request.serial));
-        let (ops, begin) = (request.asks.clone(), self.unique_time(world));
+        let (ops, begin) = (request.requests.clone(), self.unique_time(world));
         if !self.calls.iter().any(|call| (call.host, call.key) == (host, key)) {
             let (end, are_clocks_synced, outcome) = (Duration::MAX, false, Outcome::Pending);
             self.calls.push(Call { host, key, ops, begin, end, are_clocks_synced, outcome });

@@ -32,14 +32,14 @@ struct ScaleSimulation {
 
 impl ScaleSimulation {
     fn apply(&mut self, request: Request) -> Reply {
-        self.state.apply(Command { time: self.time, wish: RaftOperation::Serve(request) })
+        self.state.apply(Command { time: self.time, operation: RaftOperation::Serve(request) })
     }
 
     /// Applies an operation amid random restarts, clock steps and replays, and returns its grant.
     fn allocate(&mut self, host: HostId, op: AllocRequest) -> Grant {
         let serial = self.requests.len() as u64;
         let session = Session { generation: serial / 1_000, start: 0 };
-        let request = Request { host, session, serial, asks: vec![op] };
+        let request = Request { host, session, serial, requests: vec![op] };
         self.requests.push(request.clone());
         let reply = self.apply(request.clone());
         match Random.gen_range(0..1_000) {

@@ -239,7 +239,7 @@ impl World {
         operation: RaftOperation,
     ) -> Result<SubmitResult, MessageLost> {
         let clock_offset = self.clock_offsets.borrow().get(&link.1).copied().unwrap_or_default();
-        let command = Command { time: clock_offset + self.elapsed(), wish: operation };
+        let command = Command { time: clock_offset + self.elapsed(), operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
         let result = call.await?.map(|response| (response.log_id.index, response.data));
         Ok(result.map_err(|error| error.forward_to_leader().and_then(|leader| leader.leader_id)))

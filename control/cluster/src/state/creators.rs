@@ -25,15 +25,21 @@ enum Effect {
 
 impl Effect {
     fn of(op: &AllocRequest) -> Option<Self> {
-        Some(match (CatalogChange::from_request(op), op) {
-            (Some(CatalogChange::PutService { service, expected }), _) => match expected {
-                None => Self::CreatesService(service.name),
-                Some(_) => Self::ChangesService(service.name),
-            },
-            (Some(CatalogChange::RemoveService { name, .. }), _) => Self::ChangesService(name),
-            (Some(CatalogChange::UpdateNetwork { name, .. }), _) => Self::ChangesNetwork(name),
-            (None, AllocRequest::RemoveNetwork { name }) => Self::ChangesNetwork(name.clone()),
-            (None, AllocRequest::CreateNetwork { name, .. }) => Self::CreatesNetwork(name.clone()),
+        Some(match op {
+            AllocRequest::Catalog(CatalogChange::PutService { service, expected }) => {
+                match expected {
+                    None => Self::CreatesService(service.name.clone()),
+                    Some(_) => Self::ChangesService(service.name.clone()),
+                }
+            }
+            AllocRequest::Catalog(CatalogChange::RemoveService { name, .. }) => {
+                Self::ChangesService(name.clone())
+            }
+            AllocRequest::Catalog(CatalogChange::UpdateNetwork { name, .. }) => {
+                Self::ChangesNetwork(name.clone())
+            }
+            AllocRequest::RemoveNetwork { name } => Self::ChangesNetwork(name.clone()),
+            AllocRequest::CreateNetwork { name, .. } => Self::CreatesNetwork(name.clone()),
             _ => return None,
         })
     }
@@ -49,12 +55,12 @@ impl State {
         }
         let needs_worker_rules =
             |op| Effect::of(op).is_some() || matches!(op, AllocRequest::Publish { .. });
-        if request.asks.iter().any(needs_worker_rules)
+        if request.requests.iter().any(needs_worker_rules)
             && self.roster.lacks(CREATORS_VERSION).is_none()
         {
             return Ok(RaftOperation::ServeWorker(request));
         }
-        request.asks.iter().try_for_each(|op| self.share_of(request.host).check(op))?;
+        request.requests.iter().try_for_each(|op| self.share_of(request.host).check(op))?;
         Ok(RaftOperation::Serve(request))
     }
 
@@ -68,8 +74,8 @@ impl State {
         if effect.as_ref().is_some_and(|effect| self.is_of_another_host(effect, host)) {
             return Err(AllocError::NotHeld);
         }
-        if let Some(CatalogChange::PutService { service, .. }) = CatalogChange::from_request(&op) {
-            self.allocations.check_no_takeover(&service, host)?;
+        if let AllocRequest::Catalog(CatalogChange::PutService { service, .. }) = &op {
+            self.allocations.check_no_takeover(service, host)?;
         }
         self.share_of(host).check(&op)?;
         let grant = self.allocate(host, op, underlay)?;

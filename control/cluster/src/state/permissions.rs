@@ -91,7 +91,10 @@ impl AllocRequest {
     /// what it holds.
     pub(crate) fn needs_permission(&self) -> bool {
         match self {
-            Self::CreateNetwork { .. } | Self::RemoveNetwork { .. } | Self::Publish { .. } => true,
+            Self::Catalog(_)
+            | Self::CreateNetwork { .. }
+            | Self::RemoveNetwork { .. }
+            | Self::Publish { .. } => true,
             Self::Review
             | Self::Attend { .. }
             | Self::Lease { .. }
@@ -106,14 +109,14 @@ impl View {
     /// Checks that the member `host` may make `request`.
     pub fn authorize(&self, host: HostId, request: &AllocRequest) -> Result<(), Denial> {
         let is_manager = self.members.get(&host).is_some_and(|member| member.role == Role::Manager);
-        let change = CatalogChange::from_request(request);
-        if let Some(CatalogChange::UpdateNetwork { name, settings, .. }) = &change {
+        if let AllocRequest::Catalog(CatalogChange::UpdateNetwork { name, settings, .. }) = request
+        {
             self.check_fixed_keys(name, settings)?;
         }
-        match change {
+        match request {
             _ if is_manager => Ok(()),
-            Some(change) => self.authorize_worker_change(host, &change),
-            None => self.authorize_worker_allocation(host, request),
+            AllocRequest::Catalog(change) => self.authorize_worker_change(host, change),
+            _ => self.authorize_worker_allocation(host, request),
         }
     }
 

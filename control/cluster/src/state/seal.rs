@@ -6,7 +6,7 @@
 //! the new key, so a seal also has a tag for each of the last former CAs.
 //!
 //! The seal is sent as a pseudo network, like a [catalog](super::catalog) entry, because hosts of
-//! earlier versions store those and drop unknown fields.
+//! protocol 5 store those and drop unknown fields.
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::members::MemberTable;
 use super::view::{Update, View};
 use crate::ipam::allocator::NetworkDefinition;
+use crate::pki::certificate::Authority;
 
 /// Across how many CA rotations an old state still recognizes the managers' views.
 pub(super) const MAX_FORMER_KEYS: usize = 8;
@@ -38,9 +39,8 @@ pub(crate) enum Issuer {
 pub(crate) struct SealKey(SecretString);
 
 impl SealKey {
-    pub(crate) fn derive(ca_key: &SecretString) -> Self {
-        let ca_key = hmac::Key::new(HMAC_SHA256, ca_key.0.as_bytes());
-        Self(SecretString(BASE64_STANDARD.encode(hmac::sign(&ca_key, b"heddle view seal"))))
+    pub(crate) fn of(authority: &Authority) -> Self {
+        Self(SecretString(BASE64_STANDARD.encode(authority.derive_secret("heddle view seal"))))
     }
 
     /// Checks the seal of a member's view; `None` if it has no valid one.
@@ -74,7 +74,7 @@ impl MemberTable {
     }
 
     pub(crate) fn seal_key(&self) -> Option<SealKey> {
-        Some(self.authority()?.seal_key())
+        self.authority().map(SealKey::of)
     }
 }
 

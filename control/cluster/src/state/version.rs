@@ -16,7 +16,7 @@
 //! | 3 | swarm services whose published ports are objects of their own; the cluster's settings and shortages of addresses in the catalog; [further network keys](has_version_3_keys) |
 //! | 4 | [further forms of access rules](config::policy::has_extended_syntax) in a network; the network key `fragment` |
 //! | 5 | the notices by which hosts agree on the holder of a VIP; [floating addresses](crate::floating) |
-//! | 6 | [the creators](super::creators) of networks and services, and a worker's share of them; [sealed views](super::seal) |
+//! | 6 | [the creators](super::creators) of networks and services, and a worker's share of them; [sealed views](super::seal); [all keys for the services of overlays](SERVICE_KEYS_VERSION) |
 
 use std::collections::BTreeMap;
 
@@ -43,6 +43,9 @@ const RULE_SYNTAX_VERSION: u32 = 4;
 
 /// The version since which the managers record which worker has created a network or a service.
 pub const CREATORS_VERSION: u32 = 6;
+
+/// The protocol version from which the services of overlays can have all keys of other services.
+pub const SERVICE_KEYS_VERSION: u32 = 6;
 
 /// The version since which a manager [seals](super::seal) its views.
 pub(crate) const SEALS_VERSION: u32 = 6;
@@ -74,28 +77,24 @@ pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
             min_version_for_request(request).max(CREATORS_VERSION)
         }
         RaftOperation::Change(change) => min_version_for_change(change),
-        RaftOperation::Turn { .. } => 1,
+        RaftOperation::RotateGossipKey { .. } => 1,
         #[cfg(feature = "next")]
         RaftOperation::Renew(_) => 7,
     }
 }
 
 fn min_version_for_request(request: &Request) -> u32 {
-    request.asks.iter().map(min_version_for_op).max().unwrap_or(1)
+    request.requests.iter().map(min_version_for_op).max().unwrap_or(1)
 }
 
 /// The protocol version that introduced an allocation operation. The match has no catch-all, so
 /// that a new operation must be added here.
 fn min_version_for_op(op: &AllocRequest) -> u32 {
-    if let Some(change) = CatalogChange::from_request(op) {
-        return match &change {
-            CatalogChange::UpdateNetwork { settings, .. } => {
-                change.min_version().max(min_version_for_network(settings))
-            }
-            _ => change.min_version(),
-        };
-    }
     match op {
+        AllocRequest::Catalog(change) => change.min_version().max(match change {
+            CatalogChange::UpdateNetwork { settings, .. } => min_version_for_network(settings),
+            _ => 1,
+        }),
         AllocRequest::CreateNetwork { settings, .. } => min_version_for_network(settings),
         AllocRequest::Review
         | AllocRequest::Attend { .. }

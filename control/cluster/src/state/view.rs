@@ -24,7 +24,7 @@ pub struct Revision {
     /// The view's revision, which rises with each change and is the same on all managers.
     pub general: u64,
     /// The revision of the list of hosts that share a network with the requester.
-    pub neighbours: u64,
+    pub(crate) neighbours: u64,
     /// Whether the requester has the complete view of this revision, and can take an incremental
     /// update.
     #[serde(default)]

@@ -5,8 +5,10 @@ use std::collections::{HashMap, HashSet};
 use super::{Configuration, table_list};
 use crate::document::report::{MAX_PROBLEMS, Problem};
 use crate::document::{Node, Path, Value};
-use crate::flaw::{Flaw, RuleContext};
+use crate::flaw::{Flaw, KeyFlaw, RuleContext, Surroundings};
+use crate::nft_identifier;
 use crate::policy::AccessRule;
+use crate::service::Mode;
 
 /// `config` is what `root` was read into without an error, so both have the same objects.
 pub(super) fn find(config: &Configuration, root: &Node) -> Vec<Problem> {
@@ -25,7 +27,83 @@ pub(super) fn find(config: &Configuration, root: &Node) -> Vec<Problem> {
             |name: &str| members.contains(&(&**network_name, name)) || network_names.contains(name);
         rule_problems(&RuleContext { policy, network, has_name: &has_name }, &path, table)
     });
-    rule_problems.chain(vni_problems(config, root)).take(MAX_PROBLEMS).collect()
+    (rule_problems.chain(vni_problems(config, root)))
+        .chain(setting_problems(config, root))
+        .chain(device_problem(config))
+        .take(MAX_PROBLEMS)
+        .collect()
+}
+
+fn setting_problems(config: &Configuration, root: &Node) -> Vec<Problem> {
+    let parents = || config.networks.iter().filter_map(|network| network.parent.as_ref()).collect();
+    let surroundings = Surroundings { outside: &config.outside, parents: &parents };
+    let by_name =
+        HashMap::<_, _>::from_iter(config.networks.iter().map(|found| (&found.name, found)));
+    let of_networks = config
+        .networks
+        .iter()
+        .map(|network| surroundings.network_flaw(network).or_else(|| lan_flaw(config, network)));
+    let of_ports =
+        config.ports.iter().map(|port| surroundings.port_flaw(port, by_name.get(&port.network)?));
+    let of_services = config.services.iter().map(|service| service.flaw());
+    (of_networks.zip(tables(root, "network")))
+        .chain(of_ports.zip(tables(root, "port")))
+        .chain(of_services.zip(tables(root, "service")))
+        .filter_map(|(flaw, (path, _))| flaw.map(|(key, flaw)| flaw.at(path.key(key))))
+        .collect()
+}
+
+/// What a network's LAN port defeats: its default gateway, and snooping.
+fn lan_flaw(config: &Configuration, network: &crate::NetworkConfig) -> Option<KeyFlaw> {
+    let name = &network.name;
+    if network.multicast_snooping
+        && config.network_has_key(name, "multicast_snooping")
+        && config.ports.iter().any(|port| port.lan && port.network == *name)
+    {
+        let found =
+            "`multicast_snooping` in a network that floods multicast to its LAN port".to_owned();
+        let advice = "remove `multicast_snooping`".to_owned();
+        return Some(("multicast_snooping", Flaw { found, expected: "no such key", advice }));
+    }
+    let mut unnamed =
+        config.written_keys.unnamed_gateways.iter().filter(|gateway| gateway.network == *name);
+    unnamed.find_map(|gateway| {
+        let subnet = network.subnet_of(gateway.address)?;
+        let has_no_gateway = network.subnets.iter().all(|subnet| subnet.gateway.is_none());
+        let needs_gateway = |service: &&std::sync::Arc<crate::ServiceConfig>| {
+            let has_vip = service.vips.iter().any(|vip| subnet.prefix.contains(vip));
+            let is_served_here = service.network == *name && service.mode == Mode::Vip;
+            is_served_here && has_vip
+                || has_no_gateway && (is_served_here || service.network_of_backends() == name)
+        };
+        let user = match config.services.iter().find(needs_gateway) {
+            Some(service) => service.title(),
+            None if network.host_member && has_no_gateway => "`host_member`".to_owned(),
+            None => return None,
+        };
+        let key = gateway.key();
+        let flaw = Flaw {
+            found: format!("no `{key}` in network `{name}`, which has a LAN port"),
+            expected: "a free address, since the subnet's first one is usually the router's",
+            advice: format!(
+                "{user} needs it; add `{key} = \"{}\"` if that is not in use",
+                gateway.address
+            ),
+        };
+        Some((key, flaw))
+    })
+}
+
+/// The device gives its name to heddle's nftables table.
+fn device_problem(config: &Configuration) -> Option<Problem> {
+    let device = &config.outside.device;
+    let flaw = Flaw {
+        found: format!("{device:?}, which nftables cannot take as the name of a table"),
+        expected: "letters, digits, `_`, `.` and `-`",
+        advice: format!("write `{}`", nft_identifier(device)),
+    };
+    (nft_identifier(device) != *device)
+        .then(|| flaw.at(Path::default().key("outside").key("device")))
 }
 
 /// The first flaw in each entry of a table's `acl`.

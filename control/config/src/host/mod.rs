@@ -1,14 +1,12 @@
 //! The `[host]` table: process-wide settings.
 
 pub(crate) mod cluster;
-pub(crate) mod defaults;
 pub(crate) mod outside;
 pub(crate) mod seed;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use self::defaults::Defaults;
 use crate::document::values::{
     self, AUTO, BOOLEAN, DURATION, NAME, PATH, SIZE, SOCKET_ADDRESS, ValueError,
 };
@@ -53,9 +51,6 @@ pub struct HostConfig {
     pub crypto: Crypto,
     /// Whether new veth endpoints send TCP in GSO packets above 64 KiB.
     pub big_tcp: bool,
-    /// Whether `defaults` names the newest version.
-    pub has_newest_defaults: bool,
-    pub(crate) defaults: Defaults,
     /// Whether the containers of Docker's driver resolve the names of other hosts without `--dns`.
     pub cluster_dns: bool,
     /// Whether the subnets that a swarm chose are in the host's main routing table.
@@ -66,8 +61,6 @@ pub struct HostConfig {
     pub reject_outgoing: bool,
     /// Whether a guest may use the IPv6 addresses that it forms from the prefixes of its LAN.
     pub learn_guest_addresses: bool,
-    /// Whether a backend with a health check serves only after it has passed one.
-    pub await_first_check: bool,
     /// Whether static peers may use each of the host's addresses for encrypted networks.
     pub answer_any_address: bool,
     /// The interval of the keepalives to a static peer through NAT.
@@ -144,32 +137,27 @@ keys! {
     /// Install the plugin heddle:swarm in that engine, and [form the
     /// cluster](docker.md#the-cluster-of-a-swarm) from the nodes of its swarm.
     swarm_setup: bool = BOOLEAN, default: false, restart: host.swarm_setup;
-    /// The version whose [defaults](upgrading.md#new-defaults) apply. `heddle setup` writes "0.6",
-    /// which reverses those of the next six keys; "0.5" leaves out the last.
-    defaults: Defaults = defaults::FORMAT, default: "0.4";
     /// Let the containers of the driver `heddle` [resolve the names of other
     /// hosts](docker.md#dns-and-services) without `--dns`.
-    cluster_dns: bool = BOOLEAN, default: false;
-    /// Route the subnets that a swarm chose, as all others. With false, the host [keeps its own
+    cluster_dns: bool = BOOLEAN, default: true;
+    /// Route the subnets that a swarm chose, as all others. Otherwise the host [keeps its own
     /// routes](egress-nat.md#subnets-that-a-swarm-chose) to those addresses.
-    route_swarm_subnets: bool = BOOLEAN, default: true;
+    route_swarm_subnets: bool = BOOLEAN, default: false;
     /// Treat an unconditional last `DROP` or `REJECT` in the iptables chain `FORWARD` as [its
-    /// policy](firewalls.md#iptables-docker-and-ufw).
+    /// policy](firewalls.md#iptables-docker-and-ufw). `heddle setup` writes it.
     last_drop_is_policy: bool = BOOLEAN, default: false;
     /// [Reject](policy.md#rejecting) an outgoing connection that no access rule matches, or only
     /// `deny any`, so that it fails at once.
-    reject_outgoing: bool = BOOLEAN, default: false;
+    reject_outgoing: bool = BOOLEAN, default: true;
     /// Let anti-spoofing [learn the IPv6 addresses](guests.md#addresses-from-a-lans-router) that a
     /// guest forms from the prefixes of its LAN's router.
-    learn_guest_addresses: bool = BOOLEAN, default: false;
-    /// Let a backend serve only after it has passed a [health check](services.md#health-checks),
-    /// and keep the results through a restart.
-    await_first_check: bool = BOOLEAN, default: false;
+    learn_guest_addresses: bool = BOOLEAN, default: true;
     /// Answer encrypted static peers [at each of the host's addresses](encryption.md#a-servers-addresses),
     /// unless `underlay.address` is set.
-    answer_any_address: bool = BOOLEAN, default: false;
+    answer_any_address: bool = BOOLEAN, default: true;
     /// Interval of the [keepalives](encryption.md#peers-behind-nat) through NAT, from 2s to 5m.
-    keepalive: Interval = KEEPALIVE_FORMAT, default: "2s";
+    /// Most NATs keep a UDP mapping for 30 s or more.
+    keepalive: Interval = KEEPALIVE_FORMAT, default: "25s";
     /// [Probe](vlans.md#address-conflicts) for a gateway address or VIP on a LAN before taking it.
     /// Set it to false where a cloud answers all ARP requests.
     probe_addresses: bool = BOOLEAN, default: true;
@@ -237,8 +225,6 @@ impl HostConfig {
     }
 
     pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
-        let defaults = fields.get(HostKeys::defaults);
-        let versioned = |fields: &mut Fields<'_>, key| defaults::read(fields, key, defaults);
         let host = Self {
             name: fields.explicit(HostKeys::name),
             workers: fields.get(HostKeys::workers),
@@ -254,16 +240,13 @@ impl HostConfig {
             offload: fields.get(HostKeys::offload),
             crypto: fields.get(HostKeys::crypto),
             big_tcp: fields.get(HostKeys::big_tcp),
-            has_newest_defaults: defaults == Defaults::NEWEST,
-            defaults,
-            cluster_dns: versioned(fields, HostKeys::cluster_dns),
-            route_swarm_subnets: versioned(fields, HostKeys::route_swarm_subnets),
-            last_drop_is_policy: versioned(fields, HostKeys::last_drop_is_policy),
-            reject_outgoing: versioned(fields, HostKeys::reject_outgoing),
-            learn_guest_addresses: versioned(fields, HostKeys::learn_guest_addresses),
-            await_first_check: versioned(fields, HostKeys::await_first_check),
-            answer_any_address: versioned(fields, HostKeys::answer_any_address),
-            keepalive: defaults::read_keepalive(fields, defaults),
+            cluster_dns: fields.get(HostKeys::cluster_dns),
+            route_swarm_subnets: fields.get(HostKeys::route_swarm_subnets),
+            last_drop_is_policy: fields.get(HostKeys::last_drop_is_policy),
+            reject_outgoing: fields.get(HostKeys::reject_outgoing),
+            learn_guest_addresses: fields.get(HostKeys::learn_guest_addresses),
+            answer_any_address: fields.get(HostKeys::answer_any_address),
+            keepalive: fields.get(HostKeys::keepalive),
             probe_addresses: fields.get(HostKeys::probe_addresses),
             busy_poll: fields.get(HostKeys::busy_poll),
             dedicated_cores: fields.get(HostKeys::dedicated_cores),

@@ -182,3 +182,11 @@ fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     }
     subnets
 }
+
+/// Converts `name` to a valid nftables table name by replacing unsupported characters, so that a
+/// saved ruleset can be loaded again.
+pub fn nft_identifier(name: &str) -> String {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    let prefix = if name.starts_with(|c: char| c.is_ascii_digit() || c == '-') { "_" } else { "" };
+    format!("{prefix}{}", name.replace(|c| !is_allowed(c), "_"))
+}

@@ -65,7 +65,7 @@ keys! {
     subnets: IpNet = list(&NETWORK_SUBNET), default: [],
         json: text::strings(network.subnets.iter().map(|subnet| subnet.prefix));
     /// heddle's IPv4 gateway address in each subnet. Defaults to the first host address, or to none
-    /// if the network has a parent.
+    /// if the network has a parent or a LAN port.
     gateway: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv4));
     /// Like `gateway`, for IPv6 subnets.
     gateway6: IpAddr = list(&ADDRESS), json: text::strings(network.gateways().filter(IpAddr::is_ipv6));

@@ -93,7 +93,7 @@ keys! {
     /// Log what the rules would deny, and deny nothing. The default is the network's setting.
     acl_audit: bool = BOOLEAN, json: port.policy.is_audit;
     /// Forward only the DNS names that a [domain rule](policy.md#domains) allows. The default is
-    /// the network's setting, or else true if there is such a rule or
+    /// the network's setting, or else true if there is such a rule and none for `@internet`, or
     /// [no outside destination](policy.md#lookups).
     dns_filter: bool = BOOLEAN, json: port.policy.filters_dns;
     /// DSCP set on the endpoint's outgoing packets, also between hosts. By default the endpoint's

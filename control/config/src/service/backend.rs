@@ -131,8 +131,8 @@ impl BackendTarget {
         text.parse().unwrap_or_else(|_| Self::Endpoint(text.to_owned()))
     }
 
-    /// The backend's own port, if it has one; it overrides the service's port.
-    pub(crate) fn port(&self) -> Option<u16> {
+    /// The port that replaces those of the service, if any.
+    pub fn port(&self) -> Option<u16> {
         if let Self::Address(_, port) = self { *port } else { None }
     }
 

@@ -2,8 +2,10 @@
 
 use std::ops::RangeInclusive;
 
+use dataplane::wire::protocol;
 use serde_json::Value;
 
+use super::Listener;
 use super::payload::{HEX, HEX_PATTERN, Payload, TEXT};
 use crate::document::values::{self, BOOLEAN, DURATION, PORT_NUMBER, ValueError};
 use crate::document::{Fields, Format, Key, integer, keys, keywords, list, serialize_with};
@@ -38,8 +40,8 @@ pub struct Health {
     pub request: Option<Payload>,
     /// What the reply, or the body of an HTTP response, must have.
     pub reply: Option<Payload>,
-    /// Whether each of the service's ports has its own check and result.
-    pub each_port: bool,
+    /// The key `each_port`; see [`Self::checks_alone`].
+    pub each_port: Option<bool>,
     /// What happens to the TCP connections of a backend that fails.
     pub on_failure: OnFailure,
 }
@@ -104,9 +106,9 @@ keys! {
     /// Port to check, if it differs from the port that the backend serves.
     port: u16 = PORT_NUMBER, json: health.port;
     /// Check [each of the service's ports](services.md#health-checks) by itself, instead of only
-    /// the first.
-    each_port: bool = BOOLEAN, default: false,
-        json: Self::each_port.unless_default(health.each_port);
+    /// the first. By default, a tcp check without `port`, `send` and `expect` covers each port that
+    /// is no range.
+    each_port: bool = BOOLEAN, json: health.each_port;
     /// Whether the TCP connections of a backend that is down are reset, or go on until they end.
     on_failure: OnFailure = OnFailure::FORMAT, default: "reset",
         json: Self::on_failure.unless_default(health.on_failure);
@@ -201,8 +203,8 @@ impl Health {
         };
         let request = read_either(HealthKeys::send, HealthKeys::send_hex);
         let reply = read_either(HealthKeys::expect, HealthKeys::expect_hex);
-        let each_port = fields.get(HealthKeys::each_port);
-        if each_port {
+        let each_port = fields.explicit(HealthKeys::each_port);
+        if each_port == Some(true) {
             fields.forbid(&["port"], "with `each_port`", "for one check of all ports");
         }
         let is_http = matches!(kind, Some(Check::Http | Check::Https));
@@ -222,6 +224,20 @@ impl Health {
             on_failure: fields.get(HealthKeys::on_failure),
         };
         fields.values_are_valid().then_some(health)
+    }
+
+    /// The number of the check's transport protocol.
+    pub fn protocol(&self) -> u8 {
+        if self.check == Check::Udp { protocol::UDP } else { protocol::TCP }
+    }
+
+    /// Whether a listener of the check's protocol has its own check and result.
+    pub fn checks_alone(&self, listener: &Listener) -> bool {
+        let is_plain = self.check == Check::Tcp
+            && self.port.is_none()
+            && self.request.is_none()
+            && self.reply.is_none();
+        self.each_port.unwrap_or(is_plain && listener.count == 1)
     }
 
     /// Whether an HTTP status code passes the check.

@@ -117,6 +117,33 @@ impl ServiceConfig {
         self.ports.iter().any(|port| port.published.is_some())
     }
 
+    /// The first ports of the listeners that have their own checks and results. It is empty if one
+    /// check decides for all listeners.
+    pub fn ports_checked_alone(&self) -> BTreeSet<u16> {
+        let Some(health) = &self.health else { return BTreeSet::new() };
+        let listeners = self.ports.iter().filter(|listener| listener.protocol == health.protocol());
+        let alone = listeners.filter(|listener| health.checks_alone(listener));
+        let ports = BTreeSet::from_iter(alone.map(|listener| listener.port));
+        if ports.len() > 1 || health.each_port == Some(true) { ports } else { BTreeSet::new() }
+    }
+
+    /// The first setting that a host with cluster protocol 5 refuses in an overlay.
+    pub fn setting_of_protocol_6(&self) -> Option<&'static str> {
+        let is_plain = |health: &Health| {
+            health.check != health::Check::Https
+                && (health.host.is_none() && health.statuses.is_empty())
+                && (health.request.is_none() && health.reply.is_none())
+                && health.each_port != Some(true)
+                && health.on_failure == OnFailure::Reset
+        };
+        match &self.health {
+            _ if self.balancing.algorithm == Algorithm::RoundRobin => Some("`round_robin`"),
+            _ if self.has_backups() => Some("`backup`"),
+            Some(health) if !is_plain(health) => Some("this health check"),
+            _ => None,
+        }
+    }
+
     /// Whether it publishes ports of a container of Podman, which binds those itself.
     pub fn is_podmans(&self) -> bool {
         self.name.starts_with(crate::container::PODMAN_PREFIX)

@@ -19,9 +19,7 @@ const EXTRA_KEYS_CONFIG: &str = r#"
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
 swarm_setup = true
-defaults = "0.5"
 reject_outgoing = false
-await_first_check = true
 answer_any_address = true
 keepalive = "20s"
 learn_guest_addresses = true
@@ -52,7 +50,6 @@ forward_other = true
 device        = "eth0"
 address       = ["192.0.2.11", "2001:db8::11"]
 io            = "af_xdp"
-masquerade    = true
 direct_return = true
 
 [[peer]]
@@ -393,13 +390,7 @@ fn omitted_keys_equal_their_documented_defaults() {
     };
     let mut mismatches: Vec<&KeySpec> = Vec::new();
     let mut verified_keys = Vec::new();
-    // The documented defaults are those of a file without `host.defaults`.
-    let without_version = json!({ "host": {
-        "cluster_dns": true, "route_swarm_subnets": false, "last_drop_is_policy": true,
-        "reject_outgoing": true, "learn_guest_addresses": true, "await_first_check": true,
-        "answer_any_address": true, "keepalive": "20s",
-    } });
-    for example in example_configs().into_iter().chain([without_version]) {
+    for example in example_configs() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let Some(default) = key.default else { continue };
             let with_default = parse_config(&with_value(&example, &pointer, default()));

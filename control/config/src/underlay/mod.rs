@@ -33,9 +33,6 @@ pub struct Underlay {
     /// Whether AF_XDP and flow offload compute outer UDP checksums over IPv4. With IPv6 or UDP
     /// sockets, checksums are always computed.
     pub udp_checksum: bool,
-    /// Obsolete and ignored: in earlier versions, this made egress traffic bypass the host's
-    /// kernel.
-    pub masquerade: bool,
     /// Direct server return: replies to clients of published ports leave through this device,
     /// whichever host received the request. The network must allow other hosts' source addresses.
     pub direct_return: bool,
@@ -80,9 +77,6 @@ keys! {
     /// Compute outer UDP checksums over IPv4 with AF_XDP. They are always computed over IPv6, with
     /// UDP sockets and for offloaded flows.
     udp_checksum: bool = BOOLEAN, default: false;
-    /// Obsolete, and only causes a warning: [egress](egress-nat.md) always goes through the host's
-    /// kernel.
-    masquerade: bool = BOOLEAN, default: false;
     /// [Direct server return](services.md#direct-server-return): replies to clients of published
     /// ports leave through this device, whichever host received the request.
     direct_return: bool = BOOLEAN, default: false;
@@ -110,7 +104,6 @@ impl Underlay {
             vxlan_port: fields.get(UnderlayKeys::vxlan_port),
             mtu: fields.get(UnderlayKeys::mtu),
             udp_checksum: read_udp_checksum(fields, address),
-            masquerade: fields.get(UnderlayKeys::masquerade),
             direct_return: fields.get(UnderlayKeys::direct_return),
         };
         fields.is_valid().then_some(underlay)

@@ -285,9 +285,7 @@ impl ObjectValidator {
         self.published_ports.insert_service(service);
         self.floating_services.insert(service);
         self.ip_owners.local.insert(&service.network, &vips(service), None, owner);
-        if matches!(self.networks.get(&service.network), Some(Some(it)) if it.overlay.is_none()) {
-            self.vip_services.insert(service);
-        }
+        self.vip_services.insert(service);
     }
 
     fn remove_service(&mut self, service: &ServiceConfig) {

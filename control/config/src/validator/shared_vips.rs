@@ -1,4 +1,4 @@
-//! The services of each VIP. Outside overlays, services with different ports can share one.
+//! The services of each VIP. Services with different ports can share one.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -51,6 +51,13 @@ impl VipServices {
             let mut others = others.iter().filter(|other| compared.insert(&other.name));
             others.find_map(|other| sharing_conflict(service, other, vip))
         })
+    }
+}
+
+impl ServiceConfig {
+    /// Whether this service and `other` can both have `vip`.
+    pub fn can_share(&self, vip: IpAddr, other: &Self) -> bool {
+        sharing_conflict(self, other, vip).is_none()
     }
 }
 

@@ -119,9 +119,14 @@ impl ClusterState {
                 }
                 let needs_allocation = service.is_allocated();
                 let mut vips = service.vips;
-                let old_service = self.shared.catalog.services.get(&service.name);
-                let old_spec = old_service.and_then(|old| old.spec.as_ref().ok());
-                vips.retain(|vip| old_spec.is_none_or(|old| !old.vips.contains(vip)));
+                // A VIP that another host's service has, or the cluster's, is allocated already.
+                let defined = self.shared.catalog.services.values().flat_map(|old| &old.spec);
+                let applied = local.model().services.values().map(|old| &*old.spec);
+                for other in defined.chain(applied.filter(|other| other.host.is_some())) {
+                    vips.retain(|vip| {
+                        other.network != service.network || !other.vips.contains(vip)
+                    });
+                }
                 (service.network, vips, needs_allocation)
             }
             Kind::Peer | Kind::Remote => return None,

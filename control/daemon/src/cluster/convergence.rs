@@ -203,7 +203,7 @@ impl ConvergenceProbes {
         is_host: bool,
     ) -> Option<Outgoing> {
         let segment = switch.plane.tables().port(probe.host).role.segment();
-        let endpoint = switch.inventory.objects().residents.get(&(segment, mac));
+        let endpoint = switch.inventory.objects().endpoints_by_mac.get(&(segment, mac));
         if !(is_host || endpoint.is_some()) {
             return None;
         }
@@ -245,8 +245,12 @@ impl ProbeContext<'_> {
     /// Whether probes can be sent in a network. They need a gateway as their source, and a local
     /// endpoint, without which peers drop this host's packets.
     fn can_probe(&self, network: &Network) -> bool {
-        let mut endpoints =
-            self.switch.inventory.objects().residents.from(&(network.id, MacAddr::default()));
+        let mut endpoints = self
+            .switch
+            .inventory
+            .objects()
+            .endpoints_by_mac
+            .from(&(network.id, MacAddr::default()));
         network.spec.subnets.iter().any(|subnet| subnet.gateway.is_some())
             && endpoints.next().is_some_and(|((segment, _), _)| *segment == network.id)
     }

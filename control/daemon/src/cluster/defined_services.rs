@@ -164,12 +164,13 @@ pub(super) fn parse_service(body: &Value) -> Result<ServiceConfig, Error> {
 }
 
 pub(super) fn to_definition(spec: &config::ServiceConfig, body: &Value) -> ServiceDefinition {
-    let mut service = ServiceDefinition::default();
-    service.name = spec.name.clone();
-    service.network = spec.network.clone();
-    service.ports = to_allocate(spec).filter_map(|(kind, port)| Some((kind, port?))).collect();
-    service.body = body.to_string();
-    service
+    ServiceDefinition {
+        name: spec.name.clone(),
+        network: spec.network.clone(),
+        ports: to_allocate(spec).filter_map(|(kind, port)| Some((kind, port?))).collect(),
+        body: body.to_string(),
+        ..ServiceDefinition::default()
+    }
 }
 
 #[cfg(test)]

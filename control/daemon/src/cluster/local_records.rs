@@ -235,10 +235,8 @@ fn data_record(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
 }
 
 fn failing_records(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
-    service.failing_here(model).filter_map(|target| {
+    service.failing_here(model).filter_map(|(target, port)| {
         let vni = vni_of(model, &service.spec.network)?;
-        let service = service.spec.name.clone();
-        let backend = target.to_string();
-        Some(Item::Failing(FailingBackend { vni, service, backend }))
+        Some(Item::Failing(FailingBackend::new(vni, &service.spec.name, target, port)))
     })
 }

@@ -110,7 +110,8 @@ impl ClusterState {
             if block.first == block.last {
                 self.release_block(block);
                 requests.push(
-                    CatalogChange::ReturnSpares { network, addresses: vec![address] }.to_request(),
+                    CatalogChange::ReturnSpares { network, addresses: vec![address] }
+                        .into_request(),
                 );
             } else if !is_split {
                 shortages.add(Shortage::new(&network, address.is_ipv6()));

@@ -37,7 +37,7 @@ impl ClusterState {
         let Some(old) = definition.map(NetworkDefinition::body) else { return Ok(None) };
         let mut new_body = old.clone();
         merge(&mut new_body, patch.clone());
-        kind.validate(&mut new_body)?;
+        kind.validate(&new_body)?;
         self.check_network_keys(&new_body)?;
         check(&new_body)?;
         if immutable_settings(old) != immutable_settings(new_body.clone()) {

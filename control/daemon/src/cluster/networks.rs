@@ -137,8 +137,8 @@ impl ClusterSync {
             return Ok(());
         }
         let definition = self.state.shared.network_definition(name);
-        let Some(mut body) = definition.map(NetworkDefinition::body) else { return Ok(()) };
-        Kind::Network.validate(&mut body)?;
+        let Some(body) = definition.map(NetworkDefinition::body) else { return Ok(()) };
+        Kind::Network.validate(&body)?;
         local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // Cluster-owned services are applied first, so that their VIPs are reserved before any

@@ -152,8 +152,7 @@ mod tests {
     #[test]
     fn with_managers_only_a_worker_advertises_only_its_containers_ports() {
         let mut node = start_member();
-        let mut settings = ClusterSettings::default();
-        settings.managers_only = true;
+        let settings = ClusterSettings { managers_only: true };
         node.edit_view(|view| {
             view.networks.push(CatalogEntry::Settings(settings).to_pseudo_network())
         });

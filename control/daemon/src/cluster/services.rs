@@ -14,8 +14,8 @@ use std::time::Instant;
 use base::clock::since_epoch;
 use cluster::records::{self, FailingBackend};
 use cluster::state::members::Member;
+use cluster::state::version::SERVICE_KEYS_VERSION;
 use cluster::{HostId, Role};
-use config::service::BackendTarget;
 use config::{Configuration, Problem, ServiceConfig};
 use model::objects::{Model, Service};
 use model::{Origin, Stored};
@@ -27,7 +27,7 @@ use super::state::{ClusterState, SharedState};
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_of};
 use crate::reconcile::{LocalState, ObjectMap};
 use crate::{Error, Kind};
-use claims::ClaimedResources;
+use claims::{ClaimedResources, Tenant};
 
 /// The maximum number of services, and of failing backends, that are accepted from one host.
 const MAX_SERVICES_PER_HOST: usize = 10_000;
@@ -43,8 +43,8 @@ const MAX_LOGGED_EXCLUSIONS: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct RemoteServices {
     advertised: BTreeMap<HostId, AdvertisedServices>,
-    /// The backends that fail their health checks on each host, with their services' names.
-    failing_backends: BTreeMap<HostId, BTreeSet<(String, BackendTarget)>>,
+    /// The backends that fail their health checks on each host.
+    failing_backends: BTreeMap<HostId, BTreeSet<switch::BackendPort>>,
     /// The remote services that are applied on this host, by name.
     applied: BTreeMap<String, ServiceConfig>,
     /// Why each invalid or conflicting service is not applied, keyed by its description in the log.
@@ -91,12 +91,13 @@ impl ConflictResolution {
         &mut self,
         model: &Model,
         name: &str,
-        owner: &str,
+        (owner, tenant): (&str, Tenant),
         service: Result<ServiceConfig, String>,
     ) {
         let service = service.map(|service| self.host_ports.localize(model, service));
         let Some(service) = service.transpose() else { return };
-        match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
+        match service.and_then(|service| Ok((self.claims.claim(service.clone(), tenant)?, service)))
+        {
             Ok((true, service)) => _ = self.accepted_specs.insert(name.to_owned(), service),
             Ok((false, _)) => _ = self.duplicate_names.insert(name.to_owned()),
             Err(cause) => _ = self.exclusions.insert(describe_for_log(name, owner), cause),
@@ -126,9 +127,10 @@ impl RemoteServices {
         host: HostId,
         backends: impl Iterator<Item = &'f FailingBackend>,
     ) {
-        let failing = backends
-            .take(MAX_SERVICES_PER_HOST)
-            .map(|failure| (failure.service.clone(), BackendTarget::named(&failure.backend)));
+        let failing = backends.take(MAX_SERVICES_PER_HOST).map(|failure| {
+            let (backend, port) = failure.target();
+            switch::BackendPort { service: failure.service.clone(), backend, port }
+        });
         self.failing_backends.insert(host, failing.collect());
         self.health_changed = true;
     }
@@ -214,10 +216,64 @@ impl SharedState {
         }
     }
 
+    fn tenant_of(&self, local: &LocalState, service: &ServiceConfig) -> Tenant {
+        let is_owner = |member: &Member| match &service.host {
+            Some(name) => member.name == *name,
+            None => member.fingerprint == local.fingerprint(),
+        };
+        match self.catalog.services.get(&service.name) {
+            Some(defined) if service.host.as_deref().is_none_or(|host| host == CLUSTER_OWNER) => {
+                defined.definition.creator
+            }
+            _ => (self.view.members.iter())
+                .find(|(_, member)| is_owner(member) && member.role == Role::Worker)
+                .map(|(host, _)| *host),
+        }
+    }
+
+    /// Fails if other hosts of the cluster would ignore a service of an overlay.
+    pub(crate) fn check_shareable(
+        &self,
+        local: &LocalState,
+        service: &ServiceConfig,
+    ) -> Result<(), Error> {
+        let model = local.model();
+        let Some(network) = model.networks.get(&service.network) else { return Ok(()) };
+        if network.vni.is_none() || self.view.members.is_empty() {
+            return Ok(());
+        }
+        let mut others =
+            model.services_of(network.id).filter(|other| other.spec.name != service.name);
+        let sharer = others.find(|other| other.vips.iter().any(|vip| service.vips.contains(vip)));
+        if let Some(other) = sharer
+            && self.tenant_of(local, &other.spec) != self.tenant_of(local, service)
+        {
+            let cause = format!(
+                "{} has its VIP, and a worker shares a VIP only among its own services",
+                other.spec.title()
+            );
+            return Err(Error::Unshareable { service: service.name.clone(), cause });
+        }
+        self.check_protocol(
+            service.setting_of_protocol_6().or(sharer.map(|_| "a shared VIP")),
+            &service.name,
+        )
+    }
+
+    /// Fails for a service with a setting of protocol 6, unless all members have that protocol.
+    pub(super) fn check_protocol(&self, setting: Option<&str>, service: &str) -> Result<(), Error> {
+        let Some(setting) = setting.filter(|_| !self.has_protocol(SERVICE_KEYS_VERSION)) else {
+            return Ok(());
+        };
+        let cause = format!("{setting} needs an upgrade of all hosts; see `heddle cluster status`");
+        Err(Error::Unshareable { service: service.to_owned(), cause })
+    }
+
     /// Writes an allocated VIP into the body of an overlay service without a static one, so that
-    /// all hosts of the cluster use the same address.
+    /// all hosts of the cluster use the same address. It fails if they would ignore the service.
     pub(crate) fn allocate_vip(&self, local: &LocalState, body: &mut Value) -> Result<(), Error> {
         let Ok(service) = ServiceConfig::from_json(body.clone()) else { return Ok(()) };
+        self.check_shareable(local, &service)?;
         let inventory = &local.switch.inventory;
         let is_overlay = vni_of(local.model(), &service.network).is_some();
         if is_overlay && service.is_allocated() && !self.view.members.is_empty() {
@@ -442,9 +498,10 @@ impl RemoteServices {
         let local_host = local_host.map_or("this one", |member| &*member.name);
         let mut resolution = ConflictResolution::default();
         for service in local_services {
+            let tenant = state.shared.tenant_of(local, &service);
             let service = service.of_host(Some(local_host));
             // The local services are already applied, so they cannot conflict.
-            let _ = resolution.claims.claim(service);
+            let _ = resolution.claims.claim(service, tenant);
         }
         let defined = &state.shared.catalog.services;
         let (of_managers, of_workers): (Vec<_>, Vec<_>) =
@@ -452,7 +509,8 @@ impl RemoteServices {
                 .partition(|(name, _)| defined[*name].definition.creator.is_none());
         for (role, services) in [(Role::Manager, of_managers), (Role::Worker, of_workers)] {
             for (name, service) in services {
-                resolution.add_candidate(local.model(), name, CLUSTER_OWNER, service);
+                let owner = (CLUSTER_OWNER, defined[name].definition.creator);
+                resolution.add_candidate(local.model(), name, owner, service);
             }
             self.add_advertised(&mut resolution, local, state, role);
         }
@@ -468,6 +526,7 @@ impl RemoteServices {
         role: Role,
     ) {
         for (host, advertised) in &self.advertised {
+            let tenant = (role == Role::Worker).then_some(*host);
             let member = state.shared.view.members.get(host).filter(|member| member.role == role);
             let Some(member @ Member { name: host, .. }) = member else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
@@ -479,7 +538,7 @@ impl RemoteServices {
                 let service = service.as_ref().map(localize).map_err(String::clone).transpose();
                 let Some(service) = service else { continue };
                 let service = service.and_then(|spec| state.shared.permitted_service(member, spec));
-                resolution.add_candidate(local.model(), name, host, service);
+                resolution.add_candidate(local.model(), name, (host, tenant), service);
             }
         }
     }

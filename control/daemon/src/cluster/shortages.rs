@@ -57,13 +57,13 @@ impl Shortages {
             if !addresses.is_empty() {
                 requests.push(
                     CatalogChange::ReturnSpares { network: shortage.network, addresses }
-                        .to_request(),
+                        .into_request(),
                 );
             }
         }
         for shortage in std::mem::take(&mut self.unsplit) {
             if state.address_blocks().iter().any(|block| shortage.concerns(block)) {
-                requests.push(CatalogChange::SplitBlocks(shortage.clone()).to_request());
+                requests.push(CatalogChange::SplitBlocks(shortage.clone()).into_request());
                 self.split.insert(shortage);
             }
         }
@@ -78,6 +78,6 @@ impl Shortages {
 impl ClusterState {
     pub(crate) fn reclaim_request(&self, network: &str, v6: bool) -> Option<AllocRequest> {
         let change = CatalogChange::AnnounceShortage(Shortage::new(network, v6));
-        self.shared.is_in_cluster().then(|| change.to_request())
+        self.shared.is_in_cluster().then(|| change.into_request())
     }
 }

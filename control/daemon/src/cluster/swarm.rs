@@ -124,7 +124,10 @@ impl SharedState {
         let mut floating_plan = SwarmPlan::new(self, model, submitted);
         for (name, service) in &submitted.services {
             let Some(SwarmService { id, spec: body }) = service else { continue };
-            let mut spec = match parse_service(body) {
+            let checked = |spec: config::ServiceConfig| {
+                self.check_protocol(spec.setting_of_protocol_6(), name).map(|()| spec)
+            };
+            let mut spec = match parse_service(body).and_then(checked) {
                 Ok(spec) => spec,
                 Err(error) => {
                     diff.errors.insert(name.clone(), error);

@@ -167,6 +167,7 @@ impl AnnouncedTasks {
         let is_backend =
             |task: &Announcement| task.service == service && task.state != TaskState::Starting;
         let is_confirmed = |backend: &Backend| match backend.target {
+            _ if backend.is_backup => true,
             BackendTarget::Address(address, _) => {
                 let is_stale = |task: &Announcement| {
                     backend.state == State::Draining && task.revision >= revision

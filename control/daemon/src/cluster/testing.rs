@@ -68,6 +68,11 @@ impl TestDaemon {
 
     pub(super) fn set_liveness(&mut self, host: u64, liveness: Liveness) {
         self.daemon.apply_cluster_events([ClusterEvent::Liveness(HostId(host), liveness)]);
+        // Ends the probes of a dead host's data path, which does not answer.
+        while liveness == Liveness::Dead && !self.daemon.cluster.state.hosts.data_paths.is_empty() {
+            self.daemon.cluster.probe_data_paths(&self.daemon.local);
+        }
+        self.daemon.cluster.apply_records(&mut self.daemon.local);
     }
 
     /// Recomputes which hosts load balancing avoids, with the clock advanced by `delay`.

@@ -222,13 +222,11 @@ fn endpoints_of_a_dead_host_are_removed_until_it_returns() {
     assert_eq!(remote_rows(&node), all_remotes);
 }
 
-/// Hosts 2 and 3 of a version whose kernel forwards without a daemon. Host 2 has `web` and `db`,
-/// and was just declared dead.
+/// Host 2 has `web` and `db`, and was just declared dead. Its kernel may still forward.
 fn with_silent_host() -> TestDaemon {
     let mut node = TestDaemon::member_of(&[1, 2, 3], OVERLAY_TOML);
-    node.edit_view(|view| view.members.values_mut().for_each(|member| member.version = 3));
     node.set_records(2, records(5000, &[("db", 21), ("web", 20)]));
-    node.set_liveness(2, Liveness::Dead);
+    node.daemon.apply_cluster_events([ClusterEvent::Liveness(HostId(2), Liveness::Dead)]);
     assert_eq!(remote_rows(&node).len(), 2);
     node
 }

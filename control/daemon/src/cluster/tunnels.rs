@@ -115,7 +115,7 @@ impl TunnelMonitor {
         let tables = switch.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(answer.from).role else { return false };
         let network = tunnel.network(tables.port(answer.host).role.segment());
-        let tunnel_key = network.map(|network| (answer.from, network.sealed));
+        let tunnel_key = network.map(|network| (answer.from, network.encrypted));
         let Some((path, state)) = tunnel_key.and_then(|key| self.tunnels.get_mut(&key)) else {
             return false;
         };

@@ -89,7 +89,8 @@ impl Daemon {
             self.guests.unanswered.insert(name, requests);
         }
         self.send_to_members(&attachment.network, &request.into_frame(), |id, port| {
-            is_card(port) || port.bars.has(Features::TRUSTED_DHCP) && id != attachment.endpoint.id
+            is_card(port)
+                || port.features.has(Features::TRUSTED_DHCP) && id != attachment.endpoint.id
         });
         Some(())
     }

@@ -94,6 +94,9 @@ impl Daemon {
                         self.local.keys.thread.rekey(peer);
                     }
                 }
+                Message::Notice(notice @ (Notice::HealthQuery(_) | Notice::HealthReply(_))) => {
+                    self.local.switch.receive_health_notice(&event, notice)?;
+                }
                 Message::Notice(notice @ Notice::Failover { .. }) => {
                     self.on_failover_notice(&event, notice)?;
                 }
@@ -240,11 +243,11 @@ impl Daemon {
 }
 
 fn is_card(port: &Port) -> bool {
-    port.bars.has(Features::CARD) && !port.bars.has(Features::BLOCKED)
+    port.features.has(Features::CARD) && !port.features.has(Features::BLOCKED)
 }
 
 /// Whether a port's router advertisements count: it is a card, or a trusted DHCP server without
 /// anti-spoofing.
 fn leads_to_router(port: &Port) -> bool {
-    is_card(port) || port.bars.has(Features::TRUSTED_DHCP) && port.identity.is_none()
+    is_card(port) || port.features.has(Features::TRUSTED_DHCP) && port.identity.is_none()
 }

@@ -50,6 +50,7 @@ impl StateTransfer<'_> {
         let (associations, sa_ends) = associations.unzip();
         let (remote_records, services) = cluster.export_records(local);
         let state = HandoffState {
+            has_one_set_of_defaults: true,
             settings: Some(FixedSettings::from_host(local.host())),
             ids: Some(switch.inventory.export_ids()),
             plane: Some(switch.plane.export_handoff(&switch.ports, switch.cores(), files)?),

@@ -146,6 +146,11 @@ pub enum Error {
          them with `heddle cluster rm`"
     )]
     OutdatedMembers(String),
+    #[error(
+        "a network with a LAN port no longer takes a default gateway: to keep the address in use, add \
+         {0}, or else list the subnet in `no_gateway`"
+    )]
+    UnnamedGateways(String),
 }
 
 impl From<crate::Error> for Error {

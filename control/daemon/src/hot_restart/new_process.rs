@@ -59,7 +59,7 @@ impl OldProcess {
     pub fn take_over(&mut self, path: &Path) -> Result<TakenOver, Error> {
         // Validate the configuration before the old process releases anything. Unlike a start, an
         // upgrade refuses flaws, since the old process can go on.
-        config::Configuration::load(path).map_err(crate::Error::from)?;
+        let file = config::Configuration::load(path).map_err(crate::Error::from)?;
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let pid = std::process::id();
         self.0.send_message(&HandoffMessage::Hello {
@@ -74,6 +74,11 @@ impl OldProcess {
         state.set_key_material(&secrets);
         drop(secrets);
         check_versions(&state)?;
+        let is_from_0_6 = !state.has_one_set_of_defaults;
+        let gateways = Vec::from_iter(file.lan_gateways_of_0_6());
+        if is_from_0_6 && !gateways.is_empty() {
+            return Err(Error::UnnamedGateways(gateways.join(" and ")));
+        }
         let api_socket = state.api.and_then(|api| files.take(api));
         let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
@@ -84,6 +89,9 @@ impl OldProcess {
         }
         let mut reinit_notes = daemon.switch().plane.reset_warnings();
         reinit_notes.extend(daemon.invalid_objects().iter().map(ToString::to_string));
+        if is_from_0_6 {
+            reinit_notes.extend(crate::stored::admits_more_than_0_6(&file, daemon.local.model()));
+        }
         for message in &reinit_notes {
             tracing::warn!("{message}");
         }

@@ -42,7 +42,7 @@ impl LocalState {
         let is_skipped = |object: &Stored| {
             let mut skipped = self.skipped_objects.iter();
             skipped.any(
-                |entry| matches!(entry, Skipped::Unplaced { object: old, .. } if old == object),
+                |entry| matches!(entry, Skipped::Unallocated { object: old, .. } if old == object),
             )
         };
         self.plan_or_skip(cluster, file, objects.cloned().collect(), is_skipped)
@@ -74,7 +74,7 @@ impl LocalState {
             objects.retain(|object| {
                 let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
                 if let Some(error) = error {
-                    unplaced_objects.push(Skipped::Unplaced {
+                    unplaced_objects.push(Skipped::Unallocated {
                         object: object.clone(),
                         reason: error.to_string(),
                     });
@@ -155,7 +155,7 @@ impl LocalState {
             added.iter().filter(|&device| !self.stored_devices.contains(device)).cloned();
         let drains = plan.drains.iter().filter(|record| self.is_local_drain(&plan, record));
         let mut edits = edits.to_vec();
-        edits.extend(new_devices.map(Edit::Occupy));
+        edits.extend(new_devices.map(Edit::AddDevice));
         edits.extend(plan.vnis.iter().cloned().map(Edit::Number));
         edits.extend(drains.cloned().map(Edit::Drain));
         edits.extend(plan.published.iter().cloned().map(Edit::Publish));
@@ -243,7 +243,7 @@ impl LocalState {
         let departing = self.departing_devices.iter();
         let removed: Vec<_> =
             departing.filter(|device| !self.switch.ports.is_orphan(device)).cloned().collect();
-        let edits: Vec<_> = removed.iter().cloned().map(Edit::Vacate).chain(edits).collect();
+        let edits: Vec<_> = removed.iter().cloned().map(Edit::RemoveDevice).chain(edits).collect();
         if records.is_empty() && edits.is_empty() {
             return Ok(());
         }
@@ -276,6 +276,6 @@ fn is_local_object(change: &Change) -> bool {
 /// `plan` allocates.
 pub(super) fn allocates_used_port(plan: &Plan) -> bool {
     let mut ports =
-        plan.published.iter().filter_map(|record| Some((record.listening.1, record.port?)));
+        plan.published.iter().filter_map(|record| Some((record.listener.1, record.port?)));
     ports.any(|(protocol, port)| !is_port_unused(protocol, port))
 }

@@ -82,6 +82,6 @@ impl LocalState {
 }
 
 fn is_skipped_network(skipped: &Skipped, name: &str) -> bool {
-    matches!(skipped, Skipped::Unplaced { object, .. }
+    matches!(skipped, Skipped::Unallocated { object, .. }
         if Kind::of_object(object) == Kind::Network && object.name() == name)
 }

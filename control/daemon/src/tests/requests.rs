@@ -62,7 +62,7 @@ fn refused_request_changes_neither_model_nor_store() {
 }
 
 #[test]
-fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
+fn unknown_keys_of_peers_remotes_and_services_are_refused() {
     let mut node = TestDaemon::new(&format!("{OVERLAY_CONFIG}{WEB_TOML}"));
     for kind in [Kind::Peer, Kind::Remote, Kind::Service] {
         let (name, mut body, patch) = request_parts(kind, 0, 0);
@@ -73,9 +73,8 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
         }
         assert_eq!(kind.schema().unknown_keys(&body), []);
         body["nane"] = json!(1);
-        let warnings = base::join_errors(&kind.schema().unknown_keys(&body));
-        assert!(warnings.starts_with("nane: "), "{warnings}");
-        assert!(warnings.ends_with("did you mean `name`?"), "{warnings}");
+        assert_refused(node.daemon.create(kind, body.clone()), "did you mean `name`?");
+        body.as_object_mut().unwrap().remove("nane");
         node.add(kind, body);
     }
 }

@@ -6,8 +6,13 @@ use super::*;
 fn api_request_cannot_set_the_owner_host_of_a_service() {
     let mut node = TestDaemon::new(WEB_TOML);
     let ports = json!([{ "target": 80 }]);
-    node.add(Kind::Service, json!({ "name": "s", "network": "web", "ports": ports, "host": "b" }));
-    node.patch(Kind::Service, "s", json!({ "host": "c" }));
+    let body = json!({ "name": "s", "network": "web", "ports": ports, "host": "b" });
+    assert_refused(node.daemon.create(Kind::Service, body), "a key of [[service]]");
+    node.add(Kind::Service, json!({ "name": "s", "network": "web", "ports": ports }));
+    assert_refused(
+        node.daemon.update(Kind::Service, "s", json!({ "host": "c" })),
+        "a key of [[service]]",
+    );
     assert_eq!(node.daemon.inspect(Kind::Service, "s").unwrap()["origin"], "api");
 }
 
@@ -56,6 +61,8 @@ fn failing_backends_are_removed_from_the_tables() {
     let weights_of = |node: &TestDaemon| {
         Vec::from_iter(node.table_backends().iter().map(|backend| backend.weight))
     };
+    assert!(weights_of(&node).is_empty(), "no backend has passed a check");
+    ["a", "b"].into_iter().for_each(|backend| node.report_health("s", backend, true));
     assert_eq!(weights_of(&node), [1, 2]);
     node.report_health("s", "a", false);
     assert_eq!(weights_of(&node), [2]);

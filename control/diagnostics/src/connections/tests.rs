@@ -168,7 +168,7 @@ fn a_suggestion_adds_to_the_existing_rules_and_turns_no_dns_filter_on() {
         &[endpoint("api", true, &rows)],
         "allow tcp to db; allow to @internet; deny any",
     );
-    let expected = "allow tcp to db|allow any to @internet|allow tcp to domain:nas.lan@private port 445|deny any|dns_filter: \"false\"";
+    let expected = "allow tcp to db|allow any to @internet|allow tcp to domain:nas.lan@private port 445|deny any|networks:";
     assert!(text.contains(expected), "{text}");
     let text = suggested_lines(&[endpoint("db", true, &[])], "allow tcp to db");
     assert!(

@@ -415,7 +415,7 @@ fn resolve_addresses(
                     endpoint.addresses.iter().map(|prefix| prefix.addr()).chain(learned).collect()
                 }
                 None => {
-                    let service = model.listening.get(&(segment, name.clone()));
+                    let service = model.services_by_segment.get(&(segment, name.clone()));
                     service.map(|service| service.vips.clone()).unwrap_or_default()
                 }
             }

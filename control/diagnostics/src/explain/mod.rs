@@ -337,7 +337,7 @@ impl Simulator {
         };
         let tables = compile::compile_dry_run(&live.tables, &self.model, &self.paths, SEED);
         let nat_entries = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
-        let macs: HashSet<_> = nat_entries.map(|(connection, _)| connection.station).collect();
+        let macs: HashSet<_> = nat_entries.map(|(connection, _)| connection.mac).collect();
         let frame_macs = byte_windows::<6>(&input.frame);
         OfflineEngine::with_tables(&self.model, tables, memory, |fdb| {
             for row in live.fdb.iter() {

@@ -130,7 +130,7 @@ impl Host {
             Self::Address(address) => network.spec.subnet_of(*address).is_some(),
             Self::Name(name) => {
                 model.address_owner(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
-                    || model.listening.contains_key(&(network.id, name.clone()))
+                    || model.services_by_segment.contains_key(&(network.id, name.clone()))
                     || containers::find_endpoints(model, name)
                         .iter()
                         .any(|port| port.network == network_name)

@@ -68,9 +68,9 @@ pub struct PortSummary {
     /// The port's name.
     pub name: String,
     /// Frames received.
-    pub frames_in: u64,
+    pub(crate) frames_in: u64,
     /// Frames transmitted.
-    pub frames_out: u64,
+    pub(crate) frames_out: u64,
 }
 
 impl Summary {

@@ -50,7 +50,7 @@ impl TraceLine<'_> {
                 "outcome": learn_outcome(learned).0,
                 "from": learn_outcome(learned).1.map(|port| names.port(port)),
             }),
-            TraceEvent::Station(port) => json!({ "step": "station", "port": names.port(port) }),
+            TraceEvent::StaticMac(port) => json!({ "step": "station", "port": names.port(port) }),
             TraceEvent::Heard(port) => json!({ "step": "heard", "port": names.port(port) }),
             TraceEvent::Unknown(mac) => json!({ "step": "unknown", "mac": mac.to_string() }),
             TraceEvent::Group { group, known } => {

@@ -206,7 +206,7 @@ mod tests {
             (Tagged(Tagging::Native(None)), "  tag      none, the vlan is native"),
             (mac_move, "  learn    source moved from port 9"),
             (Learned(fdb::Learned::New), "  learn    source new"),
-            (Station(PortId(2)), "  locate   configured on web-2"),
+            (StaticMac(PortId(2)), "  locate   configured on web-2"),
             (Heard(PortId(2)), "  locate   learned on web-2"),
             (Unknown(mac), "  locate   unknown destination 02:00:00:00:07:07"),
             (Answered(Kind::Arp), "  answer   gateway replies (arp)"),

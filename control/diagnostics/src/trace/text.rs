@@ -80,7 +80,9 @@ impl fmt::Display for TraceLine<'_> {
             }
             TraceEvent::Followed => write!(f, "  rules    part of an allowed flow"),
             TraceEvent::Learned(learned) => self.fmt_learned(f, learned),
-            TraceEvent::Station(port) => write!(f, "  locate   configured on {}", names.port(port)),
+            TraceEvent::StaticMac(port) => {
+                write!(f, "  locate   configured on {}", names.port(port))
+            }
             TraceEvent::Heard(port) => write!(f, "  locate   learned on {}", names.port(port)),
             TraceEvent::Unknown(mac) => write!(f, "  locate   unknown destination {mac}"),
             TraceEvent::Group { group, known } => {

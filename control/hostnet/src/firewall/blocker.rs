@@ -27,7 +27,7 @@ pub struct Blocker {
     /// The table, such as `nftables table inet filter` or `iptables-nft table filter`.
     pub table: String,
     /// The chain's name.
-    pub chain: String,
+    pub(crate) chain: String,
     /// The rule, such as `rule 2` or `the rule with handle 7`; `None` for the chain's policy.
     pub rule: Option<String>,
     /// A command that allows the packet until the firewall is reloaded. It never overrides an

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use config::policy::{AccessRule, Direction, Domain, Policy, Scope, Subject};
+use config::policy::{AccessRule, Direction, Domain, Policy, Scope, Subject, Zone};
 
 /// All rules and settings that apply to one endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,7 +63,17 @@ impl EffectivePolicy {
 
     /// Whether DNS forwards only the names that a rule allows.
     pub fn filters_dns(&self) -> bool {
-        self.dns_filter_setting().unwrap_or_else(|| self.domains().any(|(_, rule)| rule.allows))
+        self.dns_filter_setting().unwrap_or_else(|| self.allows_domain() && !self.allows_internet())
+    }
+
+    /// Whether a rule allows a domain.
+    pub fn allows_domain(&self) -> bool {
+        self.domains().any(|(_, rule)| rule.allows)
+    }
+
+    /// Whether a rule allows `@internet`, which is of no use without names.
+    pub fn allows_internet(&self) -> bool {
+        self.rules().any(|rule| rule.allows && rule.to == Some(Subject::Zone(Zone::Internet)))
     }
 
     /// Whether it can be enforced only if heddle resolves the endpoint's external names itself.

@@ -45,7 +45,8 @@ impl Model {
     /// The local and remote endpoints of a segment.
     pub fn members_of(&self, segment: SegmentId) -> impl Iterator<Item = Member<'_>> {
         let start = (segment, MacAddr::default());
-        let locals = self.residents.from(&start).take_while(move |(key, _)| key.0 == segment);
+        let locals =
+            self.endpoints_by_mac.from(&start).take_while(move |(key, _)| key.0 == segment);
         let remotes = self.remotes.from(&start).take_while(move |(key, _)| key.0 == segment);
         let locals = locals.map(|(_, endpoint)| Member::of_endpoint(self, endpoint));
         locals.chain(remotes.map(|(_, remote)| Member::remote(self, remote)))
@@ -68,7 +69,7 @@ impl Model {
     }
 
     fn member(&self, key: MacKey) -> Option<Member<'_>> {
-        match self.residents.get(&key) {
+        match self.endpoints_by_mac.get(&key) {
             Some(endpoint) => Some(Member::of_endpoint(self, endpoint)),
             None => self.remotes.get(&key).map(|remote| Member::remote(self, remote)),
         }

@@ -5,18 +5,18 @@
 use std::fmt;
 use std::sync::Arc;
 
-use config::NetworkConfig;
-use config::flaw::{Flaw, FlawedRule, RuleContext};
+use config::flaw::{Flaw, FlawedRule, RuleContext, Surroundings};
 use config::policy::{AccessRule, Policy, Scope};
+use config::{NetworkConfig, Outside, Parent};
 
 use super::warnings::is_known;
 use crate::access::Member;
 use crate::objects::{Endpoint, Model, Network, Peer};
 
-/// An object that would be refused, and that fails closed.
+/// An object that would be refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidObject {
-    /// `network` or `port`.
+    /// `network`, `port` or `service`.
     pub kind: &'static str,
     /// The object's name, or that of its container.
     pub name: String,
@@ -73,6 +73,11 @@ impl Model {
         RuleContext { policy, network, has_name: &has_name }.flaw_of(rule)
     }
 
+    /// The parents of all networks.
+    pub fn parents(&self) -> Vec<&Parent> {
+        self.networks.values().filter_map(|network| network.spec.parent.as_ref()).collect()
+    }
+
     /// A policy as it is enforced: with the fallback of each rule that has a flaw.
     pub fn enforced_policy(&self, owner: PolicyOwner<'_>, policy: &Arc<Policy>) -> Arc<Policy> {
         let mut enforced = Arc::clone(policy);
@@ -101,7 +106,11 @@ impl Network {
 }
 
 /// Lists each flaw in the model. `is_member` tells whether a peer is a host of the cluster.
-pub fn invalid_objects(model: &Model, is_member: impl Fn(&Peer) -> bool) -> Vec<InvalidObject> {
+pub fn invalid_objects(
+    model: &Model,
+    outside: &Outside,
+    is_member: impl Fn(&Peer) -> bool,
+) -> Vec<InvalidObject> {
     let networks = model.networks.values().map(|network| {
         let spec = &*network.spec;
         ("network", &*spec.name, PolicyOwner::Network(spec), &spec.policy)
@@ -131,6 +140,21 @@ pub fn invalid_objects(model: &Model, is_member: impl Fn(&Peer) -> bool) -> Vec<
             let name = &network.spec.name;
             let flaw = Flaw::missing_vni(name, &peer.spec.name);
             add("network", name, flaw, "it exchanges no frames with static peers");
+        }
+    }
+    let parents = || model.parents();
+    let surroundings = Surroundings { outside, parents: &parents };
+    let networks = model.networks.values().map(|network| &*network.spec);
+    let of_networks = networks.map(|spec| ("network", &spec.name, surroundings.network_flaw(spec)));
+    let of_ports = model.members().filter_map(|endpoint| {
+        let network = model.networks.get(&endpoint.spec.network)?;
+        Some(("port", &endpoint.spec.name, surroundings.port_flaw(&endpoint.spec, &network.spec)))
+    });
+    let services = model.services.values().filter(|service| service.spec.host.is_none());
+    let of_services = services.map(|service| ("service", &service.spec.name, service.spec.flaw()));
+    for (kind, name, flaw) in of_networks.chain(of_ports).chain(of_services) {
+        if let Some((_, flaw)) = flaw {
+            add(kind, name, flaw, "that does not work");
         }
     }
     invalid

@@ -1,7 +1,7 @@
 //! Warnings about cards, and about networks that have a LAN port.
 
 use config::service::BackendTarget;
-use config::{Configuration, Io, ParentKind, PortConfig, Subnet};
+use config::{Configuration, Subnet};
 
 use super::{Warning, host, links};
 use crate::objects::{Endpoint, Model, Network};
@@ -13,18 +13,14 @@ pub fn file_warnings(file: &Configuration, model: &Model) -> Vec<Warning> {
         warnings.extend(missing_lan_key(model, endpoint));
         warnings.extend(address_without_mac(endpoint));
     }
-    warnings.extend(file.ports.iter().filter_map(|port| derived_guest_mac(model, port)));
     for network in model.networks.values().filter(|network| model.has_lan_port(&network.spec.name))
     {
-        warnings.extend(unreachable_lan(model, network));
-        warnings.extend(ignored_snooping(file, network));
         for subnet in &network.spec.subnets {
-            warnings.extend(default_gateway(file, network, subnet));
             warnings.extend(missing_range(model, network, subnet));
         }
         warnings.extend(lan_backends(model, network));
     }
-    warnings.extend(host::warnings(file, model));
+    warnings.extend(host::warnings(model));
     warnings.extend(links::link_warnings(model, &file.sas));
     warnings.extend(links::default_warnings(model));
     warnings
@@ -59,60 +55,6 @@ fn address_without_mac(card: &Endpoint) -> Option<Warning> {
     );
     let fix = "remove `address`, or add that host's `mac`";
     Some(Warning::new("port", &card.spec.name, problem, fix))
-}
-
-/// A file's guest keeps its default MAC address, since a virtual machine may be using it.
-fn derived_guest_mac(model: &Model, port: &PortConfig) -> Option<Warning> {
-    if !port.is_guest || port.mac.is_some() || !port.addresses.is_empty() {
-        return None;
-    }
-    let parent = model.networks.get(&port.network)?.spec.parent.as_ref();
-    let lan_port =
-        || model.endpoints_of(&port.network).find(|other| other.spec.lan)?.spec.device.name();
-    let card = parent.map(|parent| &*parent.device).or_else(lan_port)?;
-    let problem =
-        format!("a guest of another host on the LAN of {card} can have the same MAC address");
-    let fix = "add a `mac` that is unique on the LAN, and use it in the virtual machine";
-    Some(Warning::new("port", &port.name, problem, fix))
-}
-
-fn unreachable_lan(model: &Model, network: &Network) -> Option<Warning> {
-    let spec = &network.spec;
-    let parent = spec.parent.as_ref();
-    let uplink = parent.and_then(|parent| model.uplinks.get(&parent.device));
-    let (problem, fix) = if spec.isolated {
-        ("its LAN reaches no container or guest", "remove `isolated`")
-    } else if parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
-        ("its parent passes no frames for the hosts behind its LAN port", "remove `ipvlan`")
-    } else if uplink.is_some_and(|uplink| uplink.io == Io::AfXdp) {
-        (
-            "its parent cannot use AF_XDP, since any MAC address may be behind a LAN port",
-            "remove `io` from the parent's networks",
-        )
-    } else {
-        return None;
-    };
-    Some(Warning::new("network", &spec.name, problem, fix))
-}
-
-fn ignored_snooping(file: &Configuration, network: &Network) -> Option<Warning> {
-    let name = &network.spec.name;
-    let problem = "multicast is flooded, since it has a LAN port";
-    (network.spec.multicast_snooping && file.network_has_key(name, "multicast_snooping"))
-        .then(|| Warning::new("network", name, problem, "remove `multicast_snooping`"))
-}
-
-fn default_gateway(file: &Configuration, network: &Network, subnet: &Subnet) -> Option<Warning> {
-    let name = &network.spec.name;
-    let key = if subnet.is_v4() { "gateway" } else { "gateway6" };
-    let address = subnet.gateway.filter(|_| !file.network_has_key(name, key))?;
-    let problem = format!("heddle takes {address} on the LAN, which is often the router's address");
-    let fix = format!(
-        "add `{key} = \"ADDRESS\"` with a free address, \
-         or `no_gateway = [\"{}\"]` if there is no VIP",
-        subnet.prefix
-    );
-    Some(Warning::new("network", name, problem, fix))
 }
 
 fn missing_range(model: &Model, network: &Network, subnet: &Subnet) -> Option<Warning> {

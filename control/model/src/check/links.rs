@@ -1,6 +1,6 @@
 //! Warnings about overlays between static peers.
 
-use config::{Fingerprint, PeerAddress, Sa, UnknownNeighbor};
+use config::{Fingerprint, PeerAddress, Sa};
 use dataplane::ids::Mtu;
 
 use super::Warning;
@@ -16,7 +16,6 @@ pub fn link_warnings(model: &Model, sas: &[Sa]) -> Vec<Warning> {
             .extend(peers_of(model, network).filter_map(|peer| missing_keys(network, peer, sas)));
         warnings.extend(peers_of(model, network).filter_map(|peer| missing_address(network, peer)));
         warnings.extend(missing_peers(model, network));
-        warnings.extend(dropped_neighbors(model, network));
     }
     warnings
 }
@@ -76,14 +75,6 @@ fn missing_peers(model: &Model, network: &Network) -> Option<Warning> {
         (true, false) => return None,
     };
     Some(Warning::new("network", name, "it has no peer, so its frames stay on this host", fix))
-}
-
-fn dropped_neighbors(model: &Model, network: &Network) -> Option<Warning> {
-    let name = &network.spec.name;
-    let drops = network.spec.overlay?.unknown_neighbor == UnknownNeighbor::Drop;
-    let problem = "ARP and neighbour discovery for the hosts of its LAN are dropped";
-    (drops && model.bridges_lans(network))
-        .then(|| Warning::new("network", name, problem, "remove `unknown_neighbor`"))
 }
 
 /// An explicit `mtu` shows that the limit is known.

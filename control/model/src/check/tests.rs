@@ -79,11 +79,6 @@ fn check_reports_the_egress_device_and_nftables_table() {
     let summary = summary_with("internal = true\n");
     assert!(summary.contains("link to the host") && !summary.contains("forwarding"), "{summary}");
     assert!(!summary_with("[outside]\nmasquerade = false\n").contains("nftables"));
-    for (value, warnings) in [(true, 1), (false, 0)] {
-        let summary =
-            summary_with(&format!("[underlay]\ndevice = \"eth0\"\nmasquerade = {value}\n"));
-        assert_eq!(summary.matches("underlay.masquerade").count(), warnings, "{summary}");
-    }
 }
 
 #[test]
@@ -104,17 +99,18 @@ fn check_warns_of_unreachable_service_backends() {
         ports = [80]
         backends = [
             { endpoint = "web-1" }, { endpoint = "wbe-1" }, { address = "10.9.9.9" },
-            { address = "10.0.9.66:0" }, { address = "10.0.9.2" },
             { endpoint = "www" }, { endpoint = "hunter2.password._label" },
         ]"#;
     let expected = [
         "backend `wbe-1` of service front is no endpoint of its network, and gets no connections yet",
         "backend `10.9.9.9` of service front is outside the network's subnets, and can never be reached",
-        "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
-        "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
         "a label of service front selects no endpoint yet",
     ];
     let port_keys = "address = \"10.0.9.65\"\naliases = [\"www\"]";
     let text = [WEB_NETWORK, &port("web", "web-1", port_keys), service].concat();
     assert_eq!(unresolved_references(&check_text(&text).unwrap().model), expected);
+    for (address, cause) in [("10.0.9.66:0", "has port 0"), ("10.0.9.2", "is the service's VIP")] {
+        let error = check_text(&text.replace("10.9.9.9", address)).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Warnings about obsolete keys and unresolved references. An unresolved reference is not an error,
+//! Warnings about unresolved references. An unresolved reference is not an error,
 //! because the object may be created later.
 
 use std::collections::BTreeSet;
@@ -42,15 +42,6 @@ impl fmt::Display for Warning {
         let Self { kind, name, problem, fix } = self;
         write!(f, "warning: {kind} {name}: {problem}\n  fix: {fix}")
     }
-}
-
-/// One warning for each configured key that no longer has any effect.
-pub fn obsolete_warnings(model: &Model) -> Vec<String> {
-    let warnings = model.underlay.iter().filter(|underlay| underlay.spec.masquerade).map(|_| {
-        "underlay.masquerade no longer bypasses the kernel: egress goes through the host's kernel and its \
-         firewall; remove the key"
-    });
-    warnings.map(str::to_owned).collect()
 }
 
 /// The name of each network with an ACL and a named bridge, and a warning that the kernel forwards
@@ -170,7 +161,6 @@ fn backend_warning(model: &Model, service: &Service, target: &BackendTarget) -> 
     let network = &model.networks.get(&service.spec.network)?.spec;
     let external_path = model.external_path(service, target);
     let warning = match *target {
-        BackendTarget::Address(_, Some(0)) => "has port 0, and can never be reached",
         BackendTarget::Address(address, _) if service.vips.contains(&address) => {
             "is the service's own address, and can never be reached"
         }

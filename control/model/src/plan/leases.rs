@@ -22,8 +22,12 @@ impl Planner<'_> {
         let explicit_vips =
             local_services().flat_map(|it| it.vips.iter().map(|vip| (&*it.name, *vip)));
         let explicit_vips = HashSet::from_iter(explicit_vips);
+        let remote_services = desired.services().filter(|service| service.host.is_some());
+        let remote_vips = remote_services
+            .flat_map(|service| service.vips.iter().map(|vip| (&*service.network, *vip)));
+        let remote_vips = HashSet::from_iter(remote_vips);
         for service in local_services() {
-            self.claim_vips(service, &explicit_vips);
+            self.claim_vips(service, &explicit_vips, &remote_vips);
         }
         for (_, port) in &desired.ports {
             self.allocate_addresses(port);
@@ -89,18 +93,22 @@ impl Planner<'_> {
 
     /// Claims a service's explicit VIPs in the network's subnets, unless another host defines the
     /// service. Of the services that share a VIP, as `explicit_vips` lists them, one has the lease.
+    /// None needs it if `remote_vips` has the address with its network.
     pub(super) fn claim_vips(
         &mut self,
         spec: &config::ServiceConfig,
         explicit_vips: &HashSet<(&str, IpAddr)>,
+        remote_vips: &HashSet<(&str, IpAddr)>,
     ) {
         let network = self.next.model.networks.get(&spec.network).cloned();
         for &vip in spec.vips.iter().filter(|_| spec.host.is_none()) {
             let lease =
                 self.next.ipam.lease(&spec.network, vip).filter(|it| it.rests_until.is_none());
             let holder = lease.and_then(|lease| service::service_of_owner(&lease.owner));
-            let is_shared = holder
-                .is_some_and(|name| name != spec.name && explicit_vips.contains(&(name, vip)));
+            let is_shared = match holder {
+                Some(name) => name != spec.name && explicit_vips.contains(&(name, vip)),
+                None => remote_vips.contains(&(&*spec.network, vip)),
+            };
             if !is_shared && network.as_ref().is_none_or(|it| it.spec.subnet_of(vip).is_some()) {
                 self.claim_address(&spec.network, vip, &service::lease_owner(&spec.name));
             }

@@ -39,9 +39,9 @@ impl Inventory {
         self.remote_counts = from.remote_counts.clone();
         self.model.remotes = from.model.remotes.clone();
         self.model.access_index.remotes = from.model.access_index.remotes.clone();
-        self.model.whereabouts = from.model.whereabouts.clone();
-        for (key, endpoint) in from.model.residents.iter() {
-            self.model.whereabouts.remove_endpoint(*key, endpoint);
+        self.model.address_index = from.model.address_index.clone();
+        for (key, endpoint) in from.model.endpoints_by_mac.iter() {
+            self.model.address_index.remove_endpoint(*key, endpoint);
         }
     }
 
@@ -243,7 +243,12 @@ impl Planner<'_> {
                 remote.network == network && remote.addresses.iter().any(|a| a.ip == address)
             };
             let service_has_ip = |spec: &config::ServiceConfig| {
-                spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
+                // The validator has checked that two services can share it.
+                let is_vip = super::service::service_of_owner(owner).is_some();
+                !is_vip
+                    && spec.host.is_some()
+                    && spec.network == network
+                    && spec.vips.contains(&address)
             };
             let kept_remotes = self.next.model.remotes.values().map(|remote| &remote.spec);
             let mut remotes = desired.remotes.iter().map(|(_, remote)| remote).chain(kept_remotes);
@@ -323,7 +328,7 @@ impl Planner<'_> {
         };
         self.next.model.remotes = desired.remotes.iter().filter_map(plan_remote).collect();
         self.next.model.access_index.remotes = desired.identities.iter().cloned().collect();
-        self.next.model.whereabouts = AddressIndex::from_remotes(&self.next.model.remotes);
+        self.next.model.address_index = AddressIndex::from_remotes(&self.next.model.remotes);
         let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();
         for remote in self.next.model.remotes.values() {
             *remote_counts.entry((remote.peer, remote.segment)).or_default() += 1;

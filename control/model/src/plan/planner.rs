@@ -203,7 +203,7 @@ impl<'a> Planner<'a> {
         let ips = || addresses.iter().map(IpNet::addr).chain(unleased());
         let kept_mac = desired.guest_macs.kept_by(port);
         // The hosts of a LAN often have the same file.
-        let host_id = if port.is_host() { &*desired.host_id } else { "" };
+        let host_id = if port.is_host() || port.is_guest { &*desired.host_id } else { "" };
         let seed = network.spec.mac_seed(ips(), &[host_id, &port.name].concat());
         let derive_mac = |attempt| config::derive_mac(ips(), &seed, attempt);
         let is_remote = |mac| remotes.contains_key(&(segment, mac));

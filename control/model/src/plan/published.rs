@@ -24,7 +24,7 @@ pub(crate) type AllocatedPorts = Map<ListenerKey, u16>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublishedRecord {
     /// The listener.
-    pub listening: ListenerKey,
+    pub listener: ListenerKey,
     /// The new port; `None` releases it.
     pub port: Option<u16>,
 }
@@ -114,7 +114,7 @@ impl Planner<'_> {
         }
         let to_map = |ports: &AllocatedPorts| ports.iter().map(|(k, p)| (k.clone(), *p)).collect();
         let changes = map_changes(&to_map(&old_allocations), &to_map(&allocations)).into_iter();
-        let to_record = |(listening, port)| PublishedRecord { listening, port };
+        let to_record = |(listener, port)| PublishedRecord { listener, port };
         self.plan.published = changes.map(to_record).collect();
         self.next.published_ports = allocations;
     }
@@ -165,17 +165,17 @@ mod tests {
 
         // After a restart, the stored port is used even if a new allocation would choose another.
         let stored_port = ports[0] ^ 1;
-        let records = plan_a.published.into_iter().map(|record| (record.listening, stored_port));
+        let records = plan_a.published.into_iter().map(|record| (record.listener, stored_port));
         let restored = Inventory::default().with_published_ports(records);
         let plan_ab = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
         assert_eq!(published_ports(&plan_ab.next, "a"), [stored_port; 2]);
-        assert!(plan_ab.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
+        assert!(plan_ab.published.iter().all(|entry| entry.listener.0 == "b"), "a's is stored");
         let conflict_toml = dns_services(&[("a", "auto"), ("c", &stored_port.to_string())]);
         let message = try_plan(&plan_ab.next, &conflict_toml, 0).unwrap_err()[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
         let removal_plan = plan(&plan_ab.next, &dns_services(&[("b", "auto")]));
         let release_record =
-            |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
+            |protocol| PublishedRecord { listener: ("a".to_owned(), protocol, 53), port: None };
         assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(release_record));
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn update_drains(
 ) -> Vec<DrainRecord> {
     let old_drains = service_drains(drains, name).map(|(target, since)| (target.clone(), since));
     let new_drains = service.into_iter().flat_map(|service| {
-        let statuses = service.spec.backends.iter().zip(&service.standings);
+        let statuses = service.spec.backends.iter().zip(&service.backend_statuses);
         statuses
             .filter_map(|(backend, status)| Some((backend.target.clone(), status.drains_since?)))
             .chain(service.removed.clone())
@@ -54,7 +54,7 @@ impl Inventory {
     pub fn plan_expired_drains(&self, now: Duration) -> Option<Plan> {
         let service_names = self.drains.keys().map(|(service, _)| service.clone()).collect();
         self.change_status(&service_names, |service| {
-            for status in &mut service.standings {
+            for status in &mut service.backend_statuses {
                 status.is_drained |= has_timed_out(&service.spec, status.drains_since, now);
             }
             service.removed.retain(|(_, since)| !has_timed_out(&service.spec, Some(*since), now));
@@ -88,7 +88,8 @@ impl Inventory {
         is_failing: impl Fn(&str, &BackendTarget) -> Option<bool>,
     ) -> Option<Plan> {
         self.change_status(services, |service| {
-            for (backend, status) in service.spec.backends.iter().zip(&mut service.standings) {
+            for (backend, status) in service.spec.backends.iter().zip(&mut service.backend_statuses)
+            {
                 let now_failing = is_failing(&service.spec.name, &backend.target);
                 status.is_failing = now_failing.unwrap_or(status.is_failing);
             }
@@ -106,11 +107,12 @@ impl Inventory {
             let spec = Arc::clone(&service.spec);
             for (index, backend) in spec.backends.iter().enumerate() {
                 let target = &backend.target;
-                let Some((is_failing, ports)) = health(service, target, &service.standings[index])
+                let Some((is_failing, ports)) =
+                    health(service, target, &service.backend_statuses[index])
                 else {
                     continue;
                 };
-                service.standings[index].is_failing = is_failing;
+                service.backend_statuses[index].is_failing = is_failing;
                 let old_ports = (target.clone(), 0)..=(target.clone(), u16::MAX);
                 service.failing_ports.extract_if(old_ports, |_| true).for_each(drop);
                 service.failing_ports.extend(ports.into_iter().map(|port| (target.clone(), port)));
@@ -127,7 +129,7 @@ impl Inventory {
     /// removed backends; `None` if nothing changes.
     pub fn plan_failed_backends(&self, names: &BTreeSet<String>) -> Option<Plan> {
         self.change_status(names, |service| {
-            for status in &mut service.standings {
+            for status in &mut service.backend_statuses {
                 status.is_failing = true;
             }
             service.removed.clear();
@@ -159,7 +161,6 @@ impl Inventory {
 
 impl Planner<'_> {
     pub(crate) fn plan_services(&mut self, desired: &Desired) {
-        self.next.model.awaits_first_check = desired.awaits_first_check;
         for (origin, spec) in &desired.services {
             self.plan_service(*origin, spec, self.old.services.get(&spec.name));
         }
@@ -194,21 +195,21 @@ impl Planner<'_> {
         let drains = &self.next.drains;
         let drain_start =
             |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
-        let mut standings = Service::backend_statuses(old, spec, drain_start, self.now);
+        let mut backend_statuses = Service::backend_statuses(old, spec, drain_start, self.now);
         if spec.health.is_some() {
             let known =
                 old.iter().flat_map(|old| &old.spec.backends).map(|backend| &backend.target);
             let known = BTreeSet::from_iter(known);
-            let backends = spec.backends.iter().zip(&mut standings);
+            let backends = spec.backends.iter().zip(&mut backend_statuses);
             for (backend, status) in backends.filter(|(it, _)| !known.contains(&it.target)) {
                 status.is_failing = self.starts_as_failing(&spec.name, &backend.target);
             }
         }
         let removed = Service::removed_backends(old, spec, drains, self.now);
         let mut failing_ports = old.map(|old| old.failing_ports.clone()).unwrap_or_default();
-        failing_ports.retain(|(target, _)| {
-            spec.health.as_ref().is_some_and(|health| health.each_port)
-                && spec.backend(target).is_some()
+        let checked_ports = spec.ports_checked_alone();
+        failing_ports.retain(|(target, port)| {
+            checked_ports.contains(port) && spec.backend(target).is_some()
         });
         let targets = spec.backends.iter().map(|backend| &backend.target);
         let targets = targets.chain(removed.iter().map(|(target, _)| target));
@@ -223,7 +224,7 @@ impl Planner<'_> {
             ports: published::resolved_listeners(spec, &self.next.published_ports),
             spec: Arc::clone(spec),
             vips,
-            standings,
+            backend_statuses,
             removed,
             failing_ports,
             traffic,
@@ -238,8 +239,8 @@ impl Planner<'_> {
         let key = || (service.to_owned(), backend.to_string());
         match model.inherited_health.as_deref() {
             Some(InheritedHealth::Failing(failing)) => failing.contains(&key()),
-            Some(InheritedHealth::Passing(passing)) if passing.contains(&key()) => false,
-            _ => model.awaits_first_check,
+            Some(InheritedHealth::Passing(passing)) => !passing.contains(&key()),
+            None => true,
         }
     }
 }

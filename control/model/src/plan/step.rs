@@ -205,7 +205,7 @@ impl Planner<'_> {
         let network = self.old.networks.get(&spec.network)?;
         let mac = spec.mac_in(&network.spec);
         let remote = model.remotes.remove(&(network.id, mac))?;
-        model.whereabouts.remove_remote(&remote);
+        model.address_index.remove_remote(&remote);
         model.access_index.remotes.remove(&remote_key(spec));
         // A guest that is prepared on this host keeps its addresses.
         let is_prepared = model.guest_with_mac(&spec.network, remote.mac).is_some();
@@ -224,11 +224,11 @@ impl Planner<'_> {
         }
         // A local endpoint may have been assigned the same MAC address. An incremental plan cannot
         // assign it another one.
-        if self.old.residents.contains_key(&remote.mac_key()) {
+        if self.old.endpoints_by_mac.contains_key(&remote.mac_key()) {
             return None;
         }
         self.next.model.remotes.insert(remote.mac_key(), Arc::clone(&remote));
-        self.next.model.whereabouts.add_remote(&remote);
+        self.next.model.address_index.add_remote(&remote);
         Some(remote)
     }
 
@@ -263,7 +263,7 @@ impl Planner<'_> {
         let next = &mut self.next;
         let key = (network.id, mac);
         let is_mac_taken =
-            next.model.residents.contains_key(&key) || next.model.remotes.contains_key(&key);
+            next.model.endpoints_by_mac.contains_key(&key) || next.model.remotes.contains_key(&key);
         if is_mac_taken || mac == network.gateway_mac {
             return None;
         }
@@ -325,8 +325,7 @@ impl Planner<'_> {
             let vips = BTreeSet::from_iter(&spec.vips);
             let mut other_vips =
                 self.next.model.services_of(network.id).flat_map(|it| &it.spec.vips);
-            let shares_vip =
-                network.spec.overlay.is_none() && other_vips.any(|it| vips.contains(it));
+            let shares_vip = other_vips.any(|vip| vips.contains(vip));
             if network.publishes != publishes || shares_vip {
                 return None;
             }
@@ -361,7 +360,7 @@ impl Planner<'_> {
         for vip in spec.vips.iter().filter(|_| spec.host.is_some()) {
             self.mark_remote_ip(&spec.network, *vip, || spec.title());
         }
-        self.claim_vips(spec, &HashSet::new());
+        self.claim_vips(spec, &HashSet::new(), &HashSet::new());
         self.allocate_vips(spec);
         self.plan_service(Origin::of_service(spec), spec, old)
     }

@@ -79,10 +79,10 @@ fn removing_an_old_device_record_keeps_a_newer_one_of_the_same_name() {
     };
     let (old_eth0, eth1, new_eth0) =
         (location("eth0", "a"), location("eth1", "a"), location("eth0", "b"));
-    store.write(&[], &[Edit::Occupy(old_eth0.clone()), Edit::Occupy(eth1.clone())]).unwrap();
+    store.write(&[], &[Edit::AddDevice(old_eth0.clone()), Edit::AddDevice(eth1.clone())]).unwrap();
     assert_eq!(store.load().unwrap().sites, [old_eth0.clone(), eth1.clone()]);
-    store.write(&[], &[Edit::Occupy(new_eth0.clone())]).unwrap();
-    store.write(&[], &[Edit::Vacate(old_eth0), Edit::Vacate(eth1)]).unwrap();
+    store.write(&[], &[Edit::AddDevice(new_eth0.clone())]).unwrap();
+    store.write(&[], &[Edit::RemoveDevice(old_eth0), Edit::RemoveDevice(eth1)]).unwrap();
     assert_eq!(store.load().unwrap().sites, [new_eth0]);
 }
 
@@ -92,7 +92,7 @@ fn published_ports_survive_reopening() {
     assert_eq!(store.load().unwrap().published, []);
     let listener_key = |service: &str| (service.to_owned(), 6, 80);
     let publish = |service: &str, port: Option<u16>| {
-        Edit::Publish(PublishedRecord { listening: listener_key(service), port })
+        Edit::Publish(PublishedRecord { listener: listener_key(service), port })
     };
     store.write(&[], &[publish("a", Some(30_067)), publish("b", Some(30_257))]).unwrap();
     store.write(&[], &[publish("a", None)]).unwrap();

@@ -7,6 +7,7 @@ use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use super::error::{Code, Result};
 use super::request::Config;
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -20,24 +21,29 @@ impl StaticAddresses {
     /// Collects the static addresses that the runtime requests. For each IP version and for the MAC
     /// address, the order of precedence is `runtimeConfig`, `args.cni`, and the environment
     /// variable `CNI_ARGS`.
-    pub(super) fn of(config: &Config, cni_args: &str, subnets: &[IpNet]) -> Self {
+    pub(super) fn of(
+        config: &Config,
+        cni_args: &str,
+        subnets: &[IpNet],
+        has_ipam: bool,
+    ) -> Result<Self> {
         let runtime = &config.runtime_config;
         let from_runtime =
             Self { ips: runtime.ips.clone().unwrap_or_default(), mac: runtime.mac.clone() };
         let args = config.others.get("args").and_then(|args| args.get("cni"));
         let args = args.map(Option::<Self>::deserialize).transpose();
-        let args = args.inspect_err(|error| tracing::warn!(%error, "ignoring args.cni"));
-        let args = args.unwrap_or_default().flatten().unwrap_or_default();
-        from_runtime
-            .with_fallback(args.retain_usable(subnets))
-            .with_fallback(Self::parse_cni_args(cni_args).retain_usable(subnets))
+        let args = args.map_err(|error| Code::InvalidConfig.error(format!("args.cni: {error}")))?;
+        let fallbacks =
+            args.flatten().unwrap_or_default().with_fallback(Self::parse_cni_args(cni_args));
+        let chosen = from_runtime.with_fallback(fallbacks);
+        // An IPAM plugin reads the IP addresses itself.
+        chosen.check(Some(subnets).filter(|_| !has_ipam))?;
+        Ok(chosen)
     }
 
-    /// Discards, with a warning, IP addresses outside `subnets` and MAC addresses that are not
-    /// unicast. They are not errors, because CNI arguments are optional and may be meant for
-    /// another network of the container.
-    fn retain_usable(mut self, subnets: &[IpNet]) -> Self {
-        let is_in_network = |text: &str| {
+    /// Fails for an IP address outside `subnets`, and for a MAC address that is not unicast.
+    fn check(&self, subnets: Option<&[IpNet]>) -> Result<()> {
+        let is_in = |subnets: &[IpNet], text: &str| {
             let address =
                 text.parse::<IpAddr>().or_else(|_| text.parse().map(|net: IpNet| net.addr()));
             address.is_ok_and(|address| {
@@ -45,14 +51,19 @@ impl StaticAddresses {
                     || subnets.iter().any(|net| net.contains(&address))
             })
         };
-        for address in self.ips.extract_if(.., |text| !is_in_network(text)) {
-            tracing::warn!(address, "ignoring a CNI argument: not an address of this network");
-        }
         let is_unicast = |mac: MacAddr| !mac.is_group() && !mac.is_zero();
-        if let Some(mac) = self.mac.take_if(|text| !text.parse().is_ok_and(is_unicast)) {
-            tracing::warn!(mac, "ignoring a CNI argument: not a unicast MAC address");
-        }
-        self
+        let bad_ip =
+            self.ips.iter().find(|text| subnets.is_some_and(|subnets| !is_in(subnets, text)));
+        let message = match (bad_ip, &self.mac) {
+            (Some(ip), _) => {
+                format!("the requested address {ip:?} is not in this network's subnets")
+            }
+            (_, Some(mac)) if !mac.parse().is_ok_and(is_unicast) => {
+                format!("the requested MAC address {mac:?} is not a unicast address")
+            }
+            _ => return Ok(()),
+        };
+        Err(Code::InvalidConfig.error(message))
     }
 
     /// Reads the keys `IP` and `MAC` from the text of `CNI_ARGS`. Other keys are meant for other
@@ -87,20 +98,27 @@ mod tests {
             "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
         let subnets = ["10.66.0.0/24", "fd00::/64"].map(|net| net.parse().unwrap());
         let resolve = |config: Value| {
-            let addresses =
-                StaticAddresses::of(&serde_json::from_value(config).unwrap(), cni_args, &subnets);
-            format!("{} {}", addresses.ips.join(" "), addresses.mac.unwrap())
+            let addresses = StaticAddresses::of(
+                &serde_json::from_value(config).unwrap(),
+                cni_args,
+                &subnets,
+                false,
+            )
+            .ok()?;
+            Some(format!("{} {}", addresses.ips.join(" "), addresses.mac.unwrap()))
         };
-        assert_eq!(resolve(json!({ "args": 7 })), "10.66.0.3 fd00::3 02:00:00:00:00:03");
+        assert_eq!(resolve(json!({ "args": 7 })).unwrap(), "10.66.0.3 fd00::3 02:00:00:00:00:03");
         let args =
             json!({ "cni": { "ips": ["10.66.0.2/24"], "mac": "02:00:00:00:00:02", "labels": [] } });
         let config = json!({ "args": args, "runtimeConfig": { "ips": ["fd00::1"] } });
-        assert_eq!(resolve(config), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
+        assert_eq!(resolve(config).unwrap(), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
         for unusable in [
             json!({ "ips": "10.66.0.2" }),
-            json!({ "ips": ["10.67.0.2", "nonsense"], "mac": "ff:ff:ff:ff:ff:ff" }),
+            json!({ "ips": ["10.67.0.2"] }),
+            json!({ "ips": ["nonsense"] }),
+            json!({ "mac": "ff:ff:ff:ff:ff:ff" }),
         ] {
-            assert_eq!(resolve(json!({ "args": { "cni": unusable } })), resolve(json!({})));
+            assert_eq!(resolve(json!({ "args": { "cni": unusable } })), None);
         }
     }
 }

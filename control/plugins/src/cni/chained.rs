@@ -150,8 +150,7 @@ impl Chain {
         };
         let limits = Bandwidth { ingress_rate, ingress_burst, egress_rate, egress_burst };
         if limits != self.applied_limits {
-            let mut patch = EndpointPatch::default();
-            patch.limits = limits.limits();
+            let patch = EndpointPatch { limits: limits.limits(), ..EndpointPatch::default() };
             Attachments::connect(api)?
                 .call(async |api| api.update_endpoint(&attachment.endpoint(), &patch).await)?;
             self.applied_limits = limits;
@@ -173,9 +172,12 @@ impl Chain {
             return Ok(());
         };
         let sandbox = Sandbox::new(netns, attachment.device.clone());
-        let mut patch = EndpointPatch::default();
-        patch.mac =
-            sandbox.with_device(|_, link| Ok(link.mac.to_string()))?.filter(|mac| *mac != old_mac);
+        let patch = EndpointPatch {
+            mac: sandbox
+                .with_device(|_, link| Ok(link.mac.to_string()))?
+                .filter(|mac| *mac != old_mac),
+            ..EndpointPatch::default()
+        };
         if patch.mac.is_some() {
             client.call(async |api| api.update_endpoint(&name, &patch).await)?;
             // Anti-spoofing admits only the link-local address of the new MAC address, and may have

@@ -175,7 +175,9 @@ fn attach(
         || !is_managed(&network)
             && !request.network_keys().contains_key("subnets")
             && !allocation.ips.is_empty();
-    let static_addresses = StaticAddresses::of(&request.config, &cni_args, &network.subnets);
+    let has_ipam = request.ipam_plugin().is_some();
+    let static_addresses =
+        StaticAddresses::of(&request.config, &cni_args, &network.subnets, has_ipam)?;
     let addresses: Vec<String> = match request.ipam_plugin() {
         Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None if is_shared && static_addresses.ips.is_empty() => {

@@ -68,7 +68,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     request.valid_endpoints()?;
     request.reject_unknown_keys()?;
     rules::endpoint_keys(&request.config, "")?;
-    arguments::StaticAddresses::of(&request.config, "", &[]);
+    arguments::StaticAddresses::of(&request.config, "", &[], false)?;
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(networks::requested_keys(&request, &ipam)?);
     let settings = result::ContainerSettings::new(

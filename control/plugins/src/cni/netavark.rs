@@ -186,7 +186,8 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
         );
         sandbox.add_routes(&routes).inspect_err(|_| _ = teardown(api, container))?;
     }
-    add_static_routes(&sandbox, &container.network, adds_defaults);
+    add_static_routes(&sandbox, &container.network, adds_defaults)
+        .inspect_err(|_| _ = teardown(api, container))?;
     let subnets = ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
     let interface = json!({ "mac_address": endpoint.mac, "subnets": subnets.collect::<Vec<_>>() });
     let servers = if settings.has_dns { network.gateways() } else { Vec::new() };
@@ -245,9 +246,12 @@ fn with_gateways(
     ips
 }
 
-/// Adds the routes of `--route`. One that cannot be installed causes a warning, and the container
-/// starts.
-fn add_static_routes(sandbox: &Sandbox, network: &Network, has_netavark_metrics: bool) {
+/// Adds the routes of `--route`.
+fn add_static_routes(
+    sandbox: &Sandbox,
+    network: &Network,
+    has_netavark_metrics: bool,
+) -> Result<()> {
     for route in network.routes.iter().flatten() {
         let priority = route.metric.or(Some(DEFAULT_METRIC));
         let added =
@@ -259,10 +263,12 @@ fn add_static_routes(sandbox: &Sandbox, network: &Network, has_netavark_metrics:
         } else {
             sandbox.add_routes(&[added]).map_err(|error| error.to_string())
         };
-        if let Err(reason) = result {
-            tracing::warn!("ignoring the route to {}: {reason}", route.destination);
-        }
+        result.map_err(|reason| {
+            Code::InvalidConfig
+                .error(format!("cannot add the route to {}: {reason}", route.destination))
+        })?;
     }
+    Ok(())
 }
 
 fn teardown(api: &Path, container: &Container) -> Result<Value> {

@@ -130,8 +130,11 @@ pub(super) fn requested_keys(request: &Request, allocation: &IpamResult) -> Resu
     let reference = &request.reference;
     let mut keys = link_keys(request)?;
     if keys["driver"] == "overlay" {
-        if reference.disables_nat() {
-            tracing::warn!("ignoring `ipMasq` for an overlay; use `masquerade`");
+        if reference.disables_nat() && keys.get("masquerade") != Some(&Value::Bool(false)) {
+            return Err(unsupported(
+                "ipMasq",
+                "an overlay without NAT needs `\"masquerade\": false`",
+            ));
         }
         attachments::set_subnets(&mut keys, &allocation.ips);
         return Ok(keys);

@@ -68,13 +68,14 @@ impl Sandbox {
     pub(super) fn add_routes(&self, routes: &[Route]) -> Result<Option<u32>> {
         self.with_device(|netlink, link| {
             for route in routes {
-                let mut options = RouteOptions::default();
-                options.via = route.gw;
-                options.metric = route.priority;
-                options.table = route.table;
-                options.scope = route.scope;
-                options.mtu = route.mtu;
-                options.advmss = route.advmss;
+                let options = RouteOptions {
+                    via: route.gw,
+                    metric: route.priority,
+                    table: route.table,
+                    scope: route.scope,
+                    mtu: route.mtu,
+                    advmss: route.advmss,
+                };
                 netlink.add_container_route(
                     (route.dst.network(), route.dst.prefix_len()),
                     link.index,

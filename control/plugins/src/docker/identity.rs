@@ -91,8 +91,10 @@ pub(super) fn names(
     let label = |key| sources.labels.get(key).filter(|value| is_engine_name(value));
     let is_confirmed = |key| sources.is_own(key) || sources.is_set_by_orchestrator(key);
     let lacks_image = matches!(evidence, Evidence::EarlierSelectors(_));
-    let mut names = ContainerNames::default();
-    names.name = container.name.trim_start_matches('/').to_owned();
+    let mut names = ContainerNames {
+        name: container.name.trim_start_matches('/').to_owned(),
+        ..ContainerNames::default()
+    };
     // An image cannot choose its container's name, which the orchestrators derive from these
     // labels.
     let has_task_name = label(SWARM_TASK).is_some_and(|id| {

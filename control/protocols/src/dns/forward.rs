@@ -88,7 +88,7 @@ pub enum QueryOutcome<W> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum UpstreamOutcome<W> {
     /// The message does not match the query; a valid response may still arrive.
-    Strange,
+    NotHttp,
     /// The response was truncated: repeat the query over TCP.
     Truncated,
     /// The upstream does not support EDNS: repeat the query without it.
@@ -196,13 +196,13 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         (bytes, is_stream): (&[u8], bool),
         now: Duration,
     ) -> UpstreamOutcome<W> {
-        let Some(query) = self.in_flight.get_mut(&number) else { return UpstreamOutcome::Strange };
+        let Some(query) = self.in_flight.get_mut(&number) else { return UpstreamOutcome::NotHttp };
         // Ignore an unparsable datagram: it may be forged. Over TCP it can only come from the
         // upstream.
         let message = Message::from_vec(bytes).ok();
         let Some(message) = message.filter(|message| query.is_answered_by(upstream, message))
         else {
-            return if is_stream { self.fail(number, upstream) } else { UpstreamOutcome::Strange };
+            return if is_stream { self.fail(number, upstream) } else { UpstreamOutcome::NotHttp };
         };
         if message.metadata.truncation && !is_stream {
             return UpstreamOutcome::Truncated;
@@ -226,7 +226,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
 
     /// Records that an upstream has failed.
     pub fn fail(&mut self, number: u64, upstream: usize) -> UpstreamOutcome<W> {
-        let Some(query) = self.in_flight.get_mut(&number) else { return UpstreamOutcome::Strange };
+        let Some(query) = self.in_flight.get_mut(&number) else { return UpstreamOutcome::NotHttp };
         if let Some(options) = query.upstream_options.get_mut(upstream) {
             *options = None;
         }

@@ -69,7 +69,7 @@ impl ReturnPath {
 #[derive(Debug)]
 pub struct GatewayMessage {
     /// The client that sent the query, with the return path for the response.
-    pub visitor: GatewayClient,
+    pub(crate) visitor: GatewayClient,
     /// The DNS message in wire format.
     pub message: Vec<u8>,
 }

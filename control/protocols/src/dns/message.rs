@@ -51,7 +51,7 @@ pub struct Response {
     /// The answer section.
     pub answers: Vec<Record>,
     /// The authority section.
-    pub authorities: Vec<Record>,
+    pub(crate) authorities: Vec<Record>,
     /// The additional section.
     pub additionals: Vec<Record>,
 }

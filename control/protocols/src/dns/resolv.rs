@@ -32,7 +32,7 @@ pub struct UnusableLine {
     /// The first 100 characters of the line, not escaped.
     pub text: String,
     /// Why the line is unusable.
-    pub fault: LineFault,
+    pub(crate) fault: LineFault,
 }
 
 /// Why a `nameserver` line is unusable.

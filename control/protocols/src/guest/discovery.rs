@@ -1,23 +1,19 @@
 //! Parses the neighbour discovery messages (RFC 4861) from which heddle learns a guest's IPv6
 //! addresses, and builds its probes.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::discovery::{Kind, Message};
 use dataplane::wire::{ethernet, icmpv6};
 use ipnet::Ipv6Net;
-use smoltcp::wire::{Icmpv6Packet, IpProtocol};
 
-use super::frames::{IpPacket, icmpv6_frame};
+use super::frames::icmpv6_frame;
 use super::router::{AUTONOMOUS, ON_LINK, PREFIX_INFORMATION};
 
-/// The offsets of the hop limit and the source address in an untagged IPv6 frame.
-const HOP_LIMIT_OFFSET: usize = ethernet::HEADER_LEN + 7;
+/// The offset of the source address in an untagged IPv6 frame.
 const SOURCE_OFFSET: usize = ethernet::HEADER_LEN + 8;
-/// The offsets of a neighbour message's target, and of a router advertisement's options.
-const TARGET_OFFSET: usize = 8;
-const OPTIONS_OFFSET: usize = 16;
 const SOLICITED_NODES: u128 = 0xff02_0000_0000_0000_0000_0001_ff00_0000;
 
 /// A valid message that concerns who may use an address.
@@ -33,22 +29,13 @@ pub enum Discovery {
 
 impl Discovery {
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
-        let ip = IpPacket::parse(frame).filter(|ip| ip.protocol == IpProtocol::Icmpv6)?;
-        let (IpAddr::V6(source), IpAddr::V6(destination)) = (ip.source, ip.destination) else {
-            return None;
-        };
-        let message = Icmpv6Packet::new_checked(ip.payload).ok()?;
-        let is_valid = frame[HOP_LIMIT_OFFSET] == icmpv6::NEIGHBOR_HOP_LIMIT
-            && message.msg_code() == 0
-            && message.verify_checksum(&source, &destination);
-        let target = || ip.payload.get(TARGET_OFFSET..)?.first_chunk::<16>().map(|ip| (*ip).into());
-        match u8::from(message.msg_type()) {
-            _ if !is_valid => None,
-            icmpv6::NEIGHBOR_SOLICITATION if source.is_unspecified() => target().map(Self::Probe),
-            icmpv6::NEIGHBOR_ADVERTISEMENT => target().map(Self::Advertisement),
-            icmpv6::ROUTER_ADVERTISEMENT if source.is_unicast_link_local() => {
-                prefixes(ip.payload.get(OPTIONS_OFFSET..)?).map(Self::Prefixes)
+        let Message { kind, source, options, .. } = Message::parse_untagged(frame)?;
+        match kind {
+            Kind::NeighborSolicitation(target) if source.is_unspecified() => {
+                Some(Self::Probe(target))
             }
+            Kind::NeighborAdvertisement(target) => Some(Self::Advertisement(target)),
+            Kind::RouterAdvertisement => prefixes(options).map(Self::Prefixes),
             _ => None,
         }
     }

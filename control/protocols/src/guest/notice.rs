@@ -16,6 +16,8 @@ use super::frames::ethernet_frame;
 const ETHERTYPE: [u8; 2] = [0x88, 0xb6];
 /// The bytes of a frame that are read.
 const MAX_LEN: usize = 512;
+/// The items of a health query or reply that fit into [`MAX_LEN`].
+pub const MAX_HEALTH_ITEMS: usize = 16;
 
 /// A message between heddle hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +68,10 @@ pub enum Notice {
         /// Whether this answers the receiver's notice. Any other gets an answer.
         is_reply: bool,
     },
+    /// Asks a static peer for the results of its health checks, each named by a hash.
+    HealthQuery(Vec<u64>),
+    /// Whether each item of a query is up, or `None` if the sending host does not check it.
+    HealthReply(Vec<(u64, Option<bool>)>),
     /// The state of the sending host's services that fail over together.
     Failover {
         /// A hash of what the services have in common: their hosts, or their VRRP instance.

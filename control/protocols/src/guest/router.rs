@@ -5,11 +5,11 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::discovery::{Kind, Message};
 use dataplane::wire::icmpv6;
 use dataplane::wire::ipv6::link_local;
-use smoltcp::wire::IpProtocol;
 
-use super::frames::{IpPacket, icmpv6_frame};
+use super::frames::icmpv6_frame;
 use super::settings::{LEASE_SECS, Settings, octets};
 
 /// The time between unsolicited advertisements.
@@ -31,10 +31,7 @@ const DNS_SERVERS: u8 = 25;
 const SEARCH_LIST: u8 = 31;
 
 pub(super) fn is_solicitation(frame: &[u8]) -> bool {
-    IpPacket::parse(frame).is_some_and(|ip| {
-        ip.protocol == IpProtocol::Icmpv6
-            && ip.payload.first() == Some(&icmpv6::ROUTER_SOLICITATION)
-    })
+    Message::parse_untagged(frame).is_some_and(|message| message.kind == Kind::RouterSolicitation)
 }
 
 /// A solicitation in a guest's name, which a LAN's router answers by multicast.

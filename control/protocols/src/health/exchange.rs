@@ -62,7 +62,7 @@ impl Exchange {
     /// The result, once it is known. `has_ended` says that the backend sends nothing more.
     pub(crate) fn outcome(&self, spec: &CheckSpec, has_ended: bool) -> Option<Result<(), Failure>> {
         if let Some(error) = &self.tls_error {
-            return Some(Err((CheckFailure::Strange, Some(format!("TLS: {error}")))));
+            return Some(Err((CheckFailure::NotHttp, Some(format!("TLS: {error}")))));
         }
         let has_ended = has_ended || self.reply.len() >= MAX_REPLY_BYTES;
         let closed = || has_ended.then_some(Err((CheckFailure::Closed, None)));
@@ -77,7 +77,7 @@ impl Exchange {
         let response = match http::Response::parse(&self.reply) {
             Ok(Some(response)) => response,
             Ok(None) => return closed(),
-            Err(_) => return Some(Err((CheckFailure::Strange, None))),
+            Err(_) => return Some(Err((CheckFailure::NotHttp, None))),
         };
         if !spec.target.rule.accepts_status(response.status) {
             return Some(Err((CheckFailure::Status(response.status), None)));
@@ -107,5 +107,5 @@ fn compare(expected: &Payload, reply: &[u8], is_complete: bool) -> Option<Result
 }
 
 fn unexpected_reply() -> Failure {
-    (CheckFailure::Strange, Some("not the expected reply".to_owned()))
+    (CheckFailure::NotHttp, Some("not the expected reply".to_owned()))
 }

@@ -130,7 +130,7 @@ pub enum CheckFailure {
     Closed,
     /// The response is not HTTP, or not the expected one.
     #[error("not HTTP")]
-    Strange,
+    NotHttp,
     /// The HTTP status indicates an error.
     #[error("status {0}")]
     Status(u16),

@@ -204,7 +204,7 @@ fn classify_route(entry: &Entry, device: u32, local: &[IpAddr]) -> Via {
     let Ok(route) = &entry.route else { return Via::Kernel };
     let has_local_source = route.source.is_none_or(|source| local.contains(&source));
     match &route.hops[..] {
-        [NextHop { device: hop_device, gateway, standing: NextHopState::Usable, .. }]
+        [NextHop { device: hop_device, gateway, state: NextHopState::Usable, .. }]
             if *hop_device == device && has_local_source =>
         {
             gateway.map_or(Via::Link, Via::Gateway)

@@ -76,12 +76,12 @@ impl NextHopResolver {
         let device_hops = || route.hops.iter().filter(|hop| hop.device == index);
         let is_running = self.links.get(&index).is_some_and(|device| device.is_running);
         let usable_hops =
-            device_hops().filter(|hop| is_running && hop.standing == NextHopState::Usable);
+            device_hops().filter(|hop| is_running && hop.state == NextHopState::Usable);
         let gateways: BTreeSet<_> = usable_hops.map(|hop| hop.gateway.unwrap_or(address)).collect();
         if !gateways.is_empty() {
             return Ok(Vec::from_iter(gateways));
         }
-        let has_state = |state| device_hops().any(|hop| hop.standing == state);
+        let has_state = |state| device_hops().any(|hop| hop.state == state);
         Err(if has_state(NextHopState::Down) || has_state(NextHopState::Usable) {
             NextHopError::Down(self.device.clone())
         } else if has_state(NextHopState::Encapsulated) {

@@ -41,11 +41,11 @@ pub struct Timing {
     /// The interval between confirmations of the reported MTU.
     pub confirm: Duration,
     /// The time from the end of a search to the next probe for a larger MTU (`PMTU_RAISE_TIMER`).
-    pub raise: Duration,
+    pub(crate) raise: Duration,
     /// The minimum probe timeout.
     pub least: Duration,
     /// The maximum probe timeout, which is also used until the round-trip time is known.
-    pub most: Duration,
+    pub(crate) most: Duration,
 }
 
 /// The packet that an ICMP error quotes.

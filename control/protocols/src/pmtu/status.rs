@@ -61,9 +61,9 @@ pub struct Status {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ignored {
     /// Echo replies for another process, of the wrong size, or too late.
-    pub replies: u64,
+    pub(crate) replies: u64,
     /// Errors about packets that were not sent from here to a peer.
-    pub quotes: u64,
+    pub(crate) quotes: u64,
     /// Packets that were truncated, corrupt, or of another type.
-    pub damaged: u64,
+    pub(crate) damaged: u64,
 }

@@ -163,7 +163,7 @@ mod tests {
         let v4_groups =
             (0..257u16).map(|n| IpAddr::from([239, 1, (n >> 8) as u8, (n & 0xff) as u8]));
         let v6_groups = (0..67u16).map(|n| IpAddr::from([0xff05, 0, 0, 0, 0, 0, 0, n]));
-        let join_record = |group| Record { group, wish: Interest::Wanted };
+        let join_record = |group| Record { group, interest: Interest::Wanted };
         let records: Vec<_> = v4_groups.chain(v6_groups).map(join_record).collect();
         let frames = report_frames(&records, true);
         assert_eq!(frames.len(), 4);

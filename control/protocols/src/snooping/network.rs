@@ -115,7 +115,7 @@ impl Network {
             Message::Query(query) => self.on_query(from, message.source, *query, cx),
             Message::Report(records) => {
                 for record in records.iter().filter(|record| !is_link_scoped(record.group)) {
-                    match record.wish {
+                    match record.interest {
                         Interest::Wanted => self.join(from, record.group, cx),
                         Interest::Left => self.leave(from, record.group, cx),
                     }
@@ -220,7 +220,7 @@ impl Network {
             }
             Some(group) => {
                 if self.has_receivers(group, from) {
-                    let record = Record { group, wish: Interest::Wanted };
+                    let record = Record { group, interest: Interest::Wanted };
                     self.send(from, frames::report_frames(&[record], false), cx);
                 }
             }
@@ -307,7 +307,7 @@ impl Network {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let new_record = |group, is_wanted| {
             let interest = if is_wanted { Interest::Wanted } else { Interest::Left };
-            Record { group, wish: interest }
+            Record { group, interest }
         };
         let local_reports =
             groups.iter().map(|&group| new_record(group, self.has_local_members(group)));
@@ -346,7 +346,7 @@ impl Network {
     fn send_current_state(&self, to: PortId, cx: &mut Context) {
         let wanted_groups = self.groups.keys().filter(|group| self.has_receivers(**group, to));
         let records: Vec<Record> =
-            wanted_groups.map(|&group| Record { group, wish: Interest::Wanted }).collect();
+            wanted_groups.map(|&group| Record { group, interest: Interest::Wanted }).collect();
         self.send(to, frames::report_frames(&records, false), cx);
         if self.is_peer(to) && self.needs_all_groups() {
             self.send(to, frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Router), cx);

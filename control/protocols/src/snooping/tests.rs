@@ -96,7 +96,7 @@ impl Rig {
     }
 
     fn report(&mut self, from: PortId, group: IpAddr, interest: Interest) {
-        self.receive(from, "10.0.9.2", Message::Report(vec![Record { group, wish: interest }]));
+        self.receive(from, "10.0.9.2", Message::Report(vec![Record { group, interest }]));
     }
 
     fn join(&mut self, from: PortId, group: IpAddr) {
@@ -136,7 +136,7 @@ fn query(group: Option<IpAddr>, seconds: u64) -> Message {
 }
 
 const fn join_record(group: IpAddr) -> Record {
-    Record { group, wish: Interest::Wanted }
+    Record { group, interest: Interest::Wanted }
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn peers_get_reports_for_the_first_join_and_the_last_leave() {
     assert_eq!(rig.reports_to(PEERS[0]), [], "one local member remains");
     rig.leave(ENDPOINTS[1], group(2));
     rig.advance(seconds(4));
-    let leave_record = Record { group: group(2), wish: Interest::Left };
+    let leave_record = Record { group: group(2), interest: Interest::Left };
     assert_eq!(rig.reports_to(PEERS[0]), [leave_record; 2]);
 }
 

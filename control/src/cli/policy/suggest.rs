@@ -47,8 +47,7 @@ pub(in crate::cli) fn run(
 ) -> Result<(), Failure> {
     let path = options.write.clone().map(|it| it.unwrap_or_else(project_files::default_override));
     let (name, files) = read_project(endpoints, selected, options, path.as_deref())?;
-    let mut deployment = Deployment::default();
-    deployment.allows_internet = options.internet;
+    let mut deployment = Deployment { allows_internet: options.internet, ..Deployment::default() };
     let running = running_endpoints(client, &name)?;
     for (service, endpoint) in &running {
         add_rules(&mut deployment, service, endpoint.network(), &endpoint.own_rules)?;
@@ -256,9 +255,8 @@ fn add_rules(
 
 fn parse(rules: &Rules, owner: &str) -> Result<ExistingRules, Failure> {
     let to_failure = |error| Failure::wrong(format!("a rule of {owner} is invalid: {error}"));
-    let mut existing = ExistingRules::default();
-    existing.rules = rules.parse().map_err(to_failure)?;
-    existing.filters_dns = rules.dns_filter;
+    let existing =
+        ExistingRules { rules: rules.parse().map_err(to_failure)?, filters_dns: rules.dns_filter };
     Ok(existing)
 }
 

@@ -8,9 +8,7 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
-use super::mistakes::{
-    Mistake, RuleList, unintended_dns_filter, unroutable_rule, untrusted_name_server,
-};
+use super::mistakes::{Mistake, RuleList, unroutable_rule, untrusted_name_server};
 use crate::Switch;
 use crate::compile::policy::zones::Zones;
 use crate::plane::netns_path;
@@ -144,7 +142,6 @@ impl Switch {
                 add(&owner, mistakes_in(policy, None));
             }
             let policy = &model.effective_policy(endpoint);
-            add(container, Vec::from_iter(unintended_dns_filter(policy)));
             if let Some(description) = model.container(&endpoint.spec.name) {
                 add(container, Vec::from_iter(untrusted_name_server(policy, &description.dns)));
             }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use config::policy::{AccessRule, Direction, Policy, Subject, Zone};
+use config::policy::{AccessRule, Direction, Policy, Subject};
 use model::access::EffectivePolicy;
 use model::check::{PolicyOwner, unmatched_subjects};
 use model::objects::{Endpoint, Model, Network};
@@ -110,21 +110,6 @@ impl RuleList<'_> {
     }
 }
 
-/// A rule for one domain turns the DNS filter on, which takes all other names from a wider rule.
-pub(super) fn unintended_dns_filter(policy: &EffectivePolicy) -> Option<Mistake> {
-    let mut parts = policy.endpoint.iter().chain(&policy.network);
-    if !policy.filters_dns() || parts.any(|part| part.filters_dns.is_some()) {
-        return None;
-    }
-    let allows_internet =
-        |rule: &&AccessRule| rule.allows && rule.to == Some(Subject::Zone(Zone::Internet));
-    let rule = policy.rules().find(allows_internet)?;
-    Some(Mistake {
-        problem: format!("only the domains in its rules resolve, despite `{rule}`"),
-        fix: "set `dns_filter` to false, or to true if that is intended".to_owned(),
-    })
-}
-
 /// A rule that allows a domain, of a container with a name server on its own loopback device.
 pub(super) fn untrusted_name_server(
     policy: &EffectivePolicy,
@@ -177,7 +162,7 @@ mod tests {
         let network = &model.networks["web"];
         let endpoint = &*model.endpoints["a"];
         let policy = model.effective_policy(endpoint);
-        let mut mistakes = Vec::from_iter(unintended_dns_filter(&policy));
+        let mut mistakes = Vec::new();
         for (endpoint, policy) in [(None, &policy.network), (Some(endpoint), &policy.endpoint)] {
             if let Some(policy) = policy {
                 mistakes.extend(RuleList { model, zones, network, endpoint, policy }.mistakes());
@@ -217,15 +202,6 @@ mod tests {
             ("allow any; deny any to domain:a.org", false),
         ] {
             assert_eq!(of_port(acl).len(), usize::from(is_shadowed), "{acl}");
-        }
-    }
-
-    #[test]
-    fn an_implicit_dns_filter_beside_the_internet_is_reported() {
-        let acl = "acl = 'allow any to @internet; allow tcp to domain:mirror.test@private'";
-        assert_eq!(mistakes("", acl).len(), 1);
-        for setting in [true, false] {
-            assert_eq!(mistakes("", &format!("{acl}\ndns_filter = {setting}")), [""; 0]);
         }
     }
 }

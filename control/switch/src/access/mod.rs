@@ -168,7 +168,7 @@ impl Part for AccessControl {
             }
             Phase::Remove => forget_removed_endpoints(removals, next, context.plane),
             // A name resolves only once its endpoint is reachable.
-            Phase::Complete => {
+            Phase::Release => {
                 if !is_first {
                     context.plane.dns_server().update(changes.clone(), next);
                 } else if !context.plane.is_gate_closed() {
@@ -269,9 +269,11 @@ impl AccessControl {
         let is_logged = is_observed || policy.has_rules() || policy.filters_dns();
         let has_cluster_dns = self.has_cluster_dns && endpoint.spec.cluster_dns;
         let is_closed = way_out::is_closed(model, endpoint);
-        let mut binding = Binding::default();
-        binding.rejects_outgoing = self.rejects_outgoing;
-        binding.needs_tracked_flows = endpoint.spec.mobility == Mobility::Fixed;
+        let mut binding = Binding {
+            rejects_outgoing: self.rejects_outgoing,
+            needs_tracked_flows: endpoint.spec.mobility == Mobility::Fixed,
+            ..Binding::default()
+        };
         let mut dns = context.plane.dns_server().access().lock();
         self.prepared.affects_engine |= dns.intercepts_engine(name);
         if is_logged || has_cluster_dns {

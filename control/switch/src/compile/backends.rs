@@ -34,7 +34,7 @@ pub(super) fn backends(
     let scope = (is_v4, listener.port);
     let mut traffic = Vec::new();
     let mut resolve = |target, weight| {
-        let (address, station, is_on_this_host) = match model.external_path(service, target) {
+        let (address, mac, is_on_this_host) = match model.external_path(service, target) {
             Some(_) => {
                 let (address, next_hop) = model.external_backend(service, target, scope)?;
                 has_external.then_some((address, next_hop, true))?
@@ -46,7 +46,7 @@ pub(super) fn backends(
             }
         };
         traffic.extend(service.traffic.of(target).map(|it| (address.into(), Arc::clone(it))));
-        Some((Backend { socket: address.into(), station, weight }, is_on_this_host))
+        Some((Backend { socket: address.into(), mac, weight }, is_on_this_host))
     };
     let is_tcp = listener.protocol == protocol::TCP;
     let drains_failed = is_tcp
@@ -54,7 +54,8 @@ pub(super) fn backends(
     let mut without_new_connections = Vec::from_iter(service.removed.iter().map(|(it, _)| it));
     let mut candidates = Vec::new();
     let weighted_backends = model.weighted_backends_at(service, Some(scope));
-    for ((backend, eligibility, weight), status) in weighted_backends.zip(&service.standings) {
+    for ((backend, eligibility, weight), status) in weighted_backends.zip(&service.backend_statuses)
+    {
         let target = &backend.target;
         if eligibility == Nothing {
             let is_kept = drains_failed && backend.state != State::Down && !status.is_drained;

@@ -15,9 +15,9 @@ use crate::adjacency::PeerPaths;
 /// Writes the kernel egress and direct server return entries.
 pub(super) fn put_egress(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let kernel_egress = kernel_egress(model);
-    if tables.exit.as_deref() != kernel_egress.as_ref() {
-        tables.served += u64::from(tables.exit.is_some());
-        tables.exit = kernel_egress.map(Arc::new);
+    if tables.shared_link.as_deref() != kernel_egress.as_ref() {
+        tables.nat_generation += u64::from(tables.shared_link.is_some());
+        tables.shared_link = kernel_egress.map(Arc::new);
     }
     tables.direct = direct_egress(model, paths).map(Arc::new);
 }
@@ -38,7 +38,7 @@ fn direct_egress(model: &Model, paths: &PeerPaths) -> Option<DirectEgress> {
     let (underlay, hops) = model.underlay.as_ref().zip(paths.external_next_hops())?;
     Some(DirectEgress {
         underlay: underlay.id,
-        station: underlay.mac,
+        mac: underlay.mac,
         addresses: underlay.addresses().map(Address::from).collect(),
         hops: Arc::clone(hops),
         returns: underlay.spec.direct_return,
@@ -53,7 +53,7 @@ fn kernel_egress(model: &Model) -> Option<KernelEgress> {
         segment: network.id,
         port: port.id,
         next_hop: port.mac,
-        station: network.gateway_mac,
+        mac: network.gateway_mac,
         addresses: gateways.filter(|_| model.includes_host()).collect(),
         host: port.addresses.iter().map(IpNet::addr).collect(),
     })
@@ -75,15 +75,19 @@ mod tests {
             let (mut desired, mut skipped) = model::Desired::of(&config, &[]);
             desired.add_host_links(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
-            let old_revision = switch.tables.served;
+            let old_revision = switch.tables.nat_generation;
             switch.apply_desired(&desired, step);
             let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.objects()));
-            assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
+            assert_eq!(
+                (&tables.shared_link, tables.shared_link.is_some()),
+                (&oracle.shared_link, has_egress),
+                "{text}"
+            );
             let routes_of = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
             };
             assert_eq!(routes_of(tables), routes_of(&oracle));
-            let is_revalidated = tables.served > old_revision;
+            let is_revalidated = tables.nat_generation > old_revision;
             assert!(text == WEB || step == 5 || is_revalidated, "conntrack must be revalidated");
         }
     }

@@ -4,22 +4,22 @@
 use dataplane::ids::Mtu;
 use model::objects::{Endpoint, Model, Network};
 use pipelines::tables::fdb::Key;
-use pipelines::tables::{Bars, Features, Port, Role, Tables};
+use pipelines::tables::{Features, Port, Role, SegmentFlags, Tables};
 
 use super::{LAN_MESSAGE_SHARES, snooping};
 use crate::adjacency::{LinkState, LinkStates};
 
-/// The features of a whole network, which the port of its host stack has.
-pub(super) fn of_network(model: &Model, network: &Network) -> Bars {
+/// The flags of a network's segment.
+pub(super) fn of_network(model: &Model, network: &Network) -> SegmentFlags {
     let has_lan = model.bridges_lans(network);
     let is_hub = model.relays_frames(network);
-    Bars::NONE
-        .with(Features::TUNNEL_LEARNING, has_lan || network.spec.learning)
-        .with(Features::RELAYS, is_hub)
-        .with(Features::FILTERS_RELAYED, is_hub && network.spec.policy.is_audit != Some(true))
-        .with(Features::FRAGMENTS, network.spec.fragment)
-        .with(Features::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
-        .with(Features::LEARNS_ADDRESSES, model.learns_guest_addresses(network))
+    SegmentFlags::NONE
+        .with(SegmentFlags::LEARNS_FROM_PEERS, has_lan || network.spec.learning)
+        .with(SegmentFlags::HUB, is_hub)
+        .with(SegmentFlags::FILTERS_RELAYED, is_hub && network.spec.policy.is_audit != Some(true))
+        .with(SegmentFlags::FRAGMENTS, network.spec.fragment)
+        .with(SegmentFlags::PROTECTS_ADDRESSES, has_lan && network.spec.anti_spoof)
+        .with(SegmentFlags::COPIES_DISCOVERY, model.learns_guest_addresses(network))
 }
 
 /// Completes the row of a LAN port, which learns and limits messages as a parent does.
@@ -29,11 +29,12 @@ pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoin
     }
     // The gateway, NAT and a parent's native VLAN need untagged frames.
     let only_bridges = network.spec.subnets.is_empty() && network.spec.parent.is_none();
-    row.bars = row.bars.with(Features::CARD, true).with(Features::KEEPS_PRIORITY_TAG, only_bridges);
-    row.bars = row.bars.with(Features::ROUTES_LAN, endpoint.spec.route_lan);
+    row.features =
+        row.features.with(Features::CARD, true).with(Features::KEEPS_PRIORITY_TAG, only_bridges);
+    row.features = row.features.with(Features::ROUTES_LAN, endpoint.spec.route_lan);
     // The fast path leaves DHCP to the slow path only for a port with this feature.
     if model.snoops_dhcp_on_lan_ports(&network.spec.name) {
-        row.bars = row.bars.with(Features::TRUSTED_DHCP, true);
+        row.features = row.features.with(Features::TRUSTED_DHCP, true);
     }
     row.mac_limit = u32::MAX;
     row.messages = Some(snooping::message_limiter(LAN_MESSAGE_SHARES));
@@ -41,14 +42,14 @@ pub(super) fn mark_lan(row: &mut Port, model: &Model, network: &Network, endpoin
 
 /// Completes the row of a guest's endpoint, or of one that serves guests.
 pub(super) fn mark_guest(row: &mut Port, model: &Model, network: &Network, endpoint: &Endpoint) {
-    row.bars = row.bars.with(Features::TRUSTED_DHCP, endpoint.spec.serves_dhcp());
+    row.features = row.features.with(Features::TRUSTED_DHCP, endpoint.spec.serves_dhcp());
     let Some(guest) = model.guest(&endpoint.spec.name) else { return };
     let has_address = |is_v4| {
         let mut addresses = endpoint.addresses.iter().map(|net| net.addr());
         addresses.any(|ip| ip.is_ipv4() == is_v4 && network.spec.subnet_of(ip).is_some())
     };
-    row.bars = row
-        .bars
+    row.features = row
+        .features
         .with(Features::GUEST, true)
         .with(Features::DHCP_SERVER, has_address(true) && !guest.uses_lan_dhcp)
         .with(Features::DHCP_SNOOPING, guest.uses_lan_dhcp)
@@ -82,18 +83,18 @@ fn set_mtu(tables: &mut Tables, endpoint: &Endpoint, mtu: Mtu) {
 }
 
 fn mark_link(tables: &mut Tables, endpoint: &Endpoint, state: LinkState) {
-    let old_bars = tables.port(endpoint.id).bars;
-    let bars = old_bars
+    let old_features = tables.port(endpoint.id).features;
+    let features = old_features
         .with(Features::CARD, state.is_card)
         .with(Features::BLOCKED, state.is_blocked)
         .with(Features::NO_CARRIER, state.is_stalled);
-    if bars != old_bars {
-        tables.ports.row_mut(endpoint.id.index()).bars = bars;
+    if features != old_features {
+        tables.ports.row_mut(endpoint.id.index()).features = features;
     }
     let Some(key) = Key::new(endpoint.segment, endpoint.mac) else { return };
-    match tables.stations.find(key) {
-        Some(port) if state.is_absent && port == endpoint.id => _ = tables.stations.remove(key),
-        None if !state.is_absent => tables.stations.insert(key, endpoint.id),
+    match tables.static_macs.find(key) {
+        Some(port) if state.is_absent && port == endpoint.id => _ = tables.static_macs.remove(key),
+        None if !state.is_absent => tables.static_macs.insert(key, endpoint.id),
         _ => {}
     }
 }

@@ -51,9 +51,14 @@ fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: H
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.gateway_ips(&network.spec).next().is_some();
     // The TAP's port row may not exist yet, if a later change in this batch adds it.
-    match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
-        (true, mapped_port) if mapped_port != Some(port.id) => tables.stations.insert(key, port.id),
-        (false, Some(mapped_port)) if mapped_port == port.id => _ = tables.stations.remove(key),
+    match (
+        is_on_link && tables.port(port.id).isolation.is_host_port(),
+        tables.static_macs.find(key),
+    ) {
+        (true, mapped_port) if mapped_port != Some(port.id) => {
+            tables.static_macs.insert(key, port.id)
+        }
+        (false, Some(mapped_port)) if mapped_port == port.id => _ = tables.static_macs.remove(key),
         _ => {}
     }
 }

@@ -17,7 +17,7 @@ use pipelines::tables::host::alias;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::sa::Inbound;
-use pipelines::tables::{Bars, Features, Port, Role, Tables, tunnels};
+use pipelines::tables::{Features, Isolation, Port, Role, Tables, tunnels};
 
 use super::{routed_links, set_port};
 use crate::adjacency::PeerPaths;
@@ -32,7 +32,7 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
     let Some(underlay) = &model.underlay else { return };
     *tables.ports.row_mut(underlay.id.index()) = Port {
         role: Role::Underlay(local_vtep(underlay, underlay.address, paths)),
-        bars: Bars::NONE.with(Features::ANY_ADDRESS, model.answers_any_address),
+        features: Features::NONE.with(Features::ANY_ADDRESS, model.answers_any_address),
         generation: underlay.generation,
         mtu: underlay.mtu,
         ..Port::default()
@@ -82,8 +82,8 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     let tunnel_network = |network: &Arc<Network>| {
         let segment = network.id;
         let vni = network.vni?;
-        let sealed = network.spec.is_encrypted();
-        Some(tunnels::Network { segment, vni, sealed })
+        let encrypted = network.spec.is_encrypted();
+        Some(tunnels::Network { segment, vni, encrypted })
     };
     let is_member = paths.is_cluster_member(&peer.spec.name);
     let is_peer_network = |network: &&Arc<Network>| network.is_shared_with(peer, is_member);
@@ -91,7 +91,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         model.networks.values().filter(is_peer_network).filter_map(tunnel_network).collect();
     // Only encrypted traffic follows a peer to an address that is not its configured one.
     let destination = paths.address(peer);
-    networks.retain(|network| network.sealed || destination == peer.known_address());
+    networks.retain(|network| network.encrypted || destination == peer.known_address());
     networks.sort_unstable();
     let source = paths.local_address(model, peer.id)?;
     let outer_headers = |macs| {
@@ -100,7 +100,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(outer_headers).collect();
     let message_limit = Some(super::snooping::message_limiter(networks.len()));
-    let is_encrypted = networks.iter().any(|network| network.sealed);
+    let is_encrypted = networks.iter().any(|network| network.encrypted);
     let path_mtu = paths.mtu(peer.id);
     let is_tunnel_mode =
         paths.outbound_sas(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
@@ -124,9 +124,10 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         role: Role::Tunnel(Arc::new(tunnel)),
         generation: peer.generation,
         mtu: Mtu::new(mtu.checked_sub(tunnel_header_bytes)?)?,
-        bars: Bars::PEER
-            .with(Features::TUNNEL_LEARNING, is_member)
-            .with(Features::RELAYS, paths.spokes.contains(&peer.id)),
+        isolation: Isolation::PEER,
+        features: Features::NONE
+            .with(Features::LEARNING_PEER, is_member)
+            .with(Features::SPOKE, paths.spokes.contains(&peer.id)),
         policy: routed_links::peer_policy(model, peer.id),
         mac_limit: with_endpoints
             .map(|network| mac_limit(model, network))
@@ -190,7 +191,7 @@ pub(super) fn remove_vni(tables: &mut Tables, network: &Network) {
 
 pub(super) fn add_remote(tables: &mut Tables, remote: &Remote) {
     if let Some(key) = Key::new(remote.segment, remote.mac) {
-        tables.stations.insert(key, remote.peer);
+        tables.static_macs.insert(key, remote.peer);
     }
     add_neighbors(tables, (remote.segment, remote.mac), &remote.addresses);
 }
@@ -214,11 +215,11 @@ pub(super) fn remove_mac_entries(
         }
     }
     let Some(key) = Key::new(mac_key.0, mac_key.1) else { return };
-    let current_port = tables.stations.find(key);
+    let current_port = tables.static_macs.find(key);
     if current_port == Some(port) {
-        tables.stations.remove(key);
+        tables.static_macs.remove(key);
     } else if let Some(new) =
-        model.residents.get(&mac_key).filter(|new| Some(new.id) == current_port)
+        model.endpoints_by_mac.get(&mac_key).filter(|new| Some(new.id) == current_port)
     {
         // An earlier change in this batch gave the MAC address to another endpoint. Restore that
         // endpoint's neighbour entries, since the entry for the link-local address was removed

@@ -24,9 +24,9 @@ pub(crate) fn put_links(tables: &mut Tables, old: &[RoutedLink], model: &Model) 
     for (link, peer) in linked_peers(model.routed_links()) {
         // A local endpoint keeps its address.
         if let Some(key) = Key::new(link.segment(), peer.mac)
-            && !model.residents.contains_key(&(link.segment(), peer.mac))
+            && !model.endpoints_by_mac.contains_key(&(link.segment(), peer.mac))
         {
-            tables.stations.insert(key, peer.peer.id);
+            tables.static_macs.insert(key, peer.peer.id);
             overlay::add_neighbors(tables, (link.segment(), peer.mac), &host_prefixes(peer));
         }
     }
@@ -42,8 +42,7 @@ pub(crate) fn put_links(tables: &mut Tables, old: &[RoutedLink], model: &Model) 
 pub(super) fn peer_policy(model: &Model, peer: PortId) -> Option<Arc<Policy>> {
     let links = model.routed_links().iter();
     let links = links.filter(|link| link.peers.iter().any(|it| it.peer.id == peer));
-    let mut binding = Binding::default();
-    binding.sites = links.map(sites).collect();
+    let binding = Binding { sites: links.map(sites).collect(), ..Binding::default() };
     (!binding.sites.is_empty()).then(|| {
         let rules = Rules::new(Vec::new()).bind(Vec::new(), binding);
         Arc::new(Policy { rules: Some(Arc::new(rules)), marking: None })

@@ -1,7 +1,7 @@
 //! Compiles services into load-balancing tables: virtual IP addresses, published ports and their
 //! backends.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -149,7 +149,7 @@ pub(super) fn put_published(tables: &mut Tables, model: &Model) -> bool {
     let published = (!frontends.is_empty()).then(|| {
         Arc::new(Published {
             underlay: underlay.map_or(PortId(u16::MAX), |underlay| underlay.id),
-            station: underlay.map(|underlay| underlay.mac).unwrap_or_default(),
+            mac: underlay.map(|underlay| underlay.mac).unwrap_or_default(),
             addresses: addresses.map(Address::from).collect(),
             entrances: frontends,
         })
@@ -206,84 +206,62 @@ pub(super) fn put_services<'m>(
     add_vips_to_gateway(tables, model, network);
     let had_services = old_table.is_some();
     let old_table = old_table.unwrap_or_default();
-    // Remember each service's compiled ports, so that they can share Maglev lookup tables.
-    let compiled_ports = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
+    let mut compiler = ListenerCompiler {
+        model,
+        network,
+        may_differ: &may_differ,
+        shared_ports: OnceCell::new(),
+        compiled: HashMap::new(),
+    };
     let next_version =
         |service: &model::objects::Service| next_services.get(&service.spec.name)?.as_ref();
-    let shared_ports = LazyCell::new(|| SharedPorts::of(model));
-    let compile = |service: &'m model::objects::Service,
-                   port: &ListenerConfig,
-                   (first_port, affinity_port, selection): (u16, Option<u16>, Selection),
-                   is_open: bool,
-                   previous: PreviousService| {
-        if let Some(previous) = previous.filter(|_| !may_differ(service)) {
-            return Arc::clone(previous);
-        }
-        let (backends, traffic) =
-            if is_open { backends(model, service, port, selection) } else { Default::default() };
-        let options = Options {
-            routes_directly: service.spec.forwarding == Forwarding::Direct,
-            affinity_port: affinity_port.filter(|_| service.spec.balancing.affinity.0.is_some()),
-            traffic,
-        };
-        let mut settings = lb_settings(&service.spec.balancing, port.protocol);
-        settings.masquerade |= is_published_udp(port)
-            && (needs_on_link_client(model, network, service, port) || shared_ports.contains(port));
-        let ports = ListenerConfig { port: first_port, ..*port }.ports();
-        let mut compiled_ports = compiled_ports.borrow_mut();
-        let siblings = compiled_ports.entry(&service.spec.name).or_default();
-        let others = || siblings.iter().map(|other| &**other);
-        let previous = previous.filter(|previous| {
-            previous.has_definition(&backends, settings, &ports) && *previous.options() == options
-        });
-        let compiled = match previous.filter(|previous| previous.shares_maglev(others())) {
-            Some(previous) => Arc::clone(previous),
-            None => {
-                let service = Service::sharing_maglev(others(), backends, settings);
-                Arc::new(service.for_ports(&ports).with_options(options))
-            }
-        };
-        siblings.push(Arc::clone(&compiled));
-        compiled
-    };
     let ports =
         || all_services().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
-    let vip_ports = || {
-        all_services().flat_map(|service| {
-            config::ServiceConfig::distinct_listeners(&service.ports)
-                .map(move |port| (service, port))
-        })
-    };
-    let listeners = vip_ports().flat_map(|(service, port)| {
-        service.vips.iter().map(|&vip| {
-            let socket = Socket { address: vip.into(), port: port.port };
-            let listener = Listener { protocol: port.protocol, socket };
-            let previous = old_table.find(listener);
-            let is_open = next_version(service).is_none_or(|next| still_listens(next, vip, port));
-            let selection =
-                Selection { is_v4: vip.is_ipv4(), has_remote: true, has_external: true };
-            let scope = (port.port, service.ports.first().map(|first| first.port), selection);
-            (listener, compile(service, port, scope, is_open, previous))
-        })
-    });
-    let published = ports().flat_map(|(service, port)| {
-        let is_local = port.published.is_some_and(|published| published.is_local);
-        let is_retained = next_version(service).is_none_or(|next| {
+    let mut listeners = Vec::new();
+    for service in all_services() {
+        for port in config::ServiceConfig::distinct_listeners(&service.ports) {
+            for &vip in &service.vips {
+                let socket = Socket { address: vip.into(), port: port.port };
+                let listener = Listener { protocol: port.protocol, socket };
+                let entry = Entry {
+                    first_port: port.port,
+                    affinity_port: service.ports.first().map(|first| first.port),
+                    selection: Selection {
+                        is_v4: vip.is_ipv4(),
+                        has_remote: true,
+                        has_external: true,
+                    },
+                    is_open: next_version(service)
+                        .is_none_or(|next| still_listens(next, vip, port)),
+                };
+                listeners.push((
+                    listener,
+                    compiler.compile(service, port, entry, old_table.find(listener)),
+                ));
+            }
+        }
+    }
+    let mut published = Vec::new();
+    // On a named bridge, an external backend's replies would go to the kernel.
+    let has_external = network.spec.bridge().is_none();
+    for (service, port) in ports() {
+        let has_remote = !port.published.is_some_and(|published| published.is_local);
+        let is_open = next_version(service).is_none_or(|next| {
             still_publishes(next, port) || tracks_remaining_port(service, next, port)
         });
-        let compile = &compile;
-        let old_table = &old_table;
-        base_frontends(port).map(move |frontend| {
-            let old_service = old_table.published(frontend);
-            // On a named bridge, an external backend's replies would go to the kernel.
-            let has_external = network.spec.bridge().is_none();
-            let selection =
-                Selection { is_v4: frontend.is_v4, has_remote: !is_local, has_external };
-            let affinity_port = service.ports.iter().find_map(|port| port.published?.port);
-            let scope = (frontend.port, affinity_port, selection);
-            (frontend, compile(service, port, scope, is_retained, old_service))
-        })
-    });
+        for frontend in base_frontends(port) {
+            let entry = Entry {
+                first_port: frontend.port,
+                affinity_port: service.ports.iter().find_map(|port| port.published?.port),
+                selection: Selection { is_v4: frontend.is_v4, has_remote, has_external },
+                is_open,
+            };
+            published.push((
+                frontend,
+                compiler.compile(service, port, entry, old_table.published(frontend)),
+            ));
+        }
+    }
     let frontends = ports().flat_map(|(service, port)| {
         base_frontends(port).filter_map(|frontend| {
             let vip = service.vips.iter().find(|vip| vip.is_ipv4() == frontend.is_v4)?;
@@ -301,13 +279,79 @@ pub(super) fn put_services<'m>(
     if had_services == has_services && old_table.is_same(&services) {
         return;
     }
-    tables.served += 1;
+    tables.nat_generation += 1;
     let row = tables.segments.row_mut(network.id.index());
     row.services = has_services.then(|| Arc::new(services));
 }
 
 type ListenerConfig = config::service::Listener;
-type PreviousService<'s> = Option<&'s Arc<Service>>;
+
+/// One way into a listener: through a VIP, or through a published port.
+struct Entry {
+    first_port: u16,
+    /// The port under which all of the service's listeners keep a client's affinity.
+    affinity_port: Option<u16>,
+    selection: Selection,
+    /// False while the connections of a listener that is being removed are reset.
+    is_open: bool,
+}
+
+/// Compiles the listeners of one network.
+struct ListenerCompiler<'m> {
+    model: &'m Model,
+    network: &'m Network,
+    may_differ: &'m dyn Fn(&model::objects::Service) -> bool,
+    shared_ports: OnceCell<SharedPorts<'m>>,
+    /// Each service's listeners so far, which can share Maglev lookup tables.
+    compiled: HashMap<&'m str, Vec<Arc<Service>>>,
+}
+
+impl<'m> ListenerCompiler<'m> {
+    /// Returns `previous` if nothing has changed.
+    fn compile(
+        &mut self,
+        service: &'m model::objects::Service,
+        port: &ListenerConfig,
+        entry: Entry,
+        previous: Option<&Arc<Service>>,
+    ) -> Arc<Service> {
+        let Self { model, network, .. } = *self;
+        if let Some(previous) = previous.filter(|_| !(self.may_differ)(service)) {
+            return Arc::clone(previous);
+        }
+        let (backends, traffic) = if entry.is_open {
+            backends(model, service, port, entry.selection)
+        } else {
+            Default::default()
+        };
+        let options = Options {
+            routes_directly: service.spec.forwarding == Forwarding::Direct,
+            affinity_port: entry
+                .affinity_port
+                .filter(|_| service.spec.balancing.affinity.0.is_some()),
+            traffic,
+        };
+        let mut settings = lb_settings(&service.spec.balancing, port.protocol);
+        settings.masquerade |= is_published_udp(port)
+            && (needs_on_link_client(model, network, service, port)
+                || self.shared_ports.get_or_init(|| SharedPorts::of(model)).contains(port));
+        let ports = ListenerConfig { port: entry.first_port, ..*port }.ports();
+        let siblings = self.compiled.entry(&service.spec.name).or_default();
+        let others = || siblings.iter().map(|other| &**other);
+        let previous = previous.filter(|previous| {
+            previous.has_definition(&backends, settings, &ports) && *previous.options() == options
+        });
+        let compiled = match previous.filter(|previous| previous.shares_maglev(others())) {
+            Some(previous) => Arc::clone(previous),
+            None => {
+                let service = Service::sharing_maglev(others(), backends, settings);
+                Arc::new(service.for_ports(&ports).with_options(options))
+            }
+        };
+        siblings.push(Arc::clone(&compiled));
+        compiled
+    }
+}
 
 /// A UDP server that is bound to all addresses replies from the address of its route to the client,
 /// which source routes cannot change.

@@ -22,10 +22,10 @@ pub fn format_tables(tables: &Tables) -> String {
     lines.extend(rules.map(|(segment, rules)| format!("rules of segment {segment}: {rules:?}")));
     let ports = tables.ports.iter().enumerate().filter(|(_, row)| row.role != Role::Vacant);
     lines.extend(ports.map(|(number, row)| format!("port {number}: {row:?}")));
-    let mut mac_entries: Vec<_> = tables.stations.iter().collect();
+    let mut mac_entries: Vec<_> = tables.static_macs.iter().collect();
     mac_entries.sort_by_key(|(key, _)| key.word());
     for (key, port) in mac_entries {
-        lines.push(format!("station {} in {}: {port:?}", key.mac(), key.segment()));
+        lines.push(format!("mac {} in {}: {port:?}", key.mac(), key.segment()));
     }
     for (neighbor, mac) in sorted(tables.neighbors.iter()) {
         let address = IpAddr::from(neighbor.address);

@@ -260,27 +260,27 @@ segment 3: ageing 300, members [PortId(0), PortId(5)]
 port 0: Port { role: Trunk(Trunk { native: SegmentId(1), by_vlan: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), \
     (Vid(20), SegmentId(3))], by_segment: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
     (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(9000), vlan: None, identity: None, \
-    learns: true, bars: Bars { groups: 0, features: Features(64) }, mac_limit: 4294967295, storm: None, messages: \
+    learns: true, isolation: Isolation(0), features: Features(64), mac_limit: 4294967295, storm: None, messages: \
     Some(RateLimiter { interval_ns: 250000, tolerance_ns: 99750000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, \
     query_due_ns: 0 } }), policy: None }
 port 1: Port { role: Host(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: None, \
-    learns: false, bars: Bars { groups: 0, features: Features(0) }, mac_limit: 0, storm: None, messages: None, policy: \
+    learns: false, isolation: Isolation(0), features: Features(0), mac_limit: 0, storm: None, messages: None, policy: \
     None }
 port 2: Port { role: Host(SegmentId(2)), generation: PortGeneration(1), mtu: Mtu(9000), vlan: None, identity: None, \
-    learns: false, bars: Bars { groups: 0, features: Features(0) }, mac_limit: 0, storm: None, messages: None, policy: \
+    learns: false, isolation: Isolation(0), features: Features(0), mac_limit: 0, storm: None, messages: None, policy: \
     None }
 port 4: Port { role: Endpoint(SegmentId(2)), generation: PortGeneration(1), mtu: Mtu(9000), vlan: Some(Vid(10)), \
     identity: Some(Identity { mac: 02:42:0a:00:09:01, v4: [10.0.9.1], v6: [fe80::42:aff:fe00:901] }), learns: false, \
-    bars: Bars { groups: 0, features: Features(0) }, mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
+    isolation: Isolation(0), features: Features(0), mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
     interval_ns: 2000000, tolerance_ns: 98000000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), \
     policy: None }
 port 5: Port { role: Trunk(Trunk { native: SegmentId(1), by_vlan: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), \
     (Vid(20), SegmentId(3))], by_segment: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
     (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: None, \
-    learns: true, bars: Bars { groups: 0, features: Features(0) }, mac_limit: 7, storm: None, messages: Some(RateLimiter \
+    learns: true, isolation: Isolation(0), features: Features(0), mac_limit: 7, storm: None, messages: Some(RateLimiter \
     { interval_ns: 2000000, tolerance_ns: 98000000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), \
     policy: None }
-station 02:42:0a:00:09:01 in 2: PortId(4)
+mac 02:42:0a:00:09:01 in 2: PortId(4)
 neighbor 10.0.9.1 in 2: 02:42:0a:00:09:01
 neighbor fe80::42:aff:fe00:901 in 2: 02:42:0a:00:09:01
 ";
@@ -291,20 +291,20 @@ segment 1: ageing 300, members [PortId(1), PortId(2)]
     Some(PortId(0))
   Snooping { host: PortId(0), open: [PortId(1), PortId(2)] }
 port 0: Port { role: Host(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: None, \
-    learns: false, bars: Bars { groups: 0, features: Features(0) }, mac_limit: 0, storm: None, messages: None, policy: \
+    learns: false, isolation: Isolation(0), features: Features(0), mac_limit: 0, storm: None, messages: None, policy: \
     None }
 port 1: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: \
     Some(Identity { mac: 02:42:0a:00:09:02, v4: [10.0.9.2], v6: [fd00:9::2, fe80::42:aff:fe00:902] }), learns: false, \
-    bars: Bars { groups: 0, features: Features(0) }, mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
+    isolation: Isolation(0), features: Features(0), mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
     interval_ns: 2000000, tolerance_ns: 98000000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), \
     policy: None }
 port 2: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: \
     Some(Identity { mac: 02:42:0a:00:09:03, v4: [10.0.9.3], v6: [fd00:9::3, fe80::42:aff:fe00:903] }), learns: false, \
-    bars: Bars { groups: 0, features: Features(0) }, mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
+    isolation: Isolation(0), features: Features(0), mac_limit: 1024, storm: None, messages: Some(RateLimiter { \
     interval_ns: 2000000, tolerance_ns: 98000000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, query_due_ns: 0 } }), \
     policy: None }
-station 02:42:0a:00:09:02 in 1: PortId(1)
-station 02:42:0a:00:09:03 in 1: PortId(2)
+mac 02:42:0a:00:09:02 in 1: PortId(1)
+mac 02:42:0a:00:09:03 in 1: PortId(2)
 neighbor 10.0.9.2 in 1: 02:42:0a:00:09:02
 neighbor 10.0.9.3 in 1: 02:42:0a:00:09:03
 neighbor fd00:9::2 in 1: 02:42:0a:00:09:02

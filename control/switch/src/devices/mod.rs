@@ -44,13 +44,13 @@ impl Part for Devices {
                     self.parents.apply(&plan.next, context.plane, context.ports, true);
                 }
             }
-            Phase::Finish if !context.plane.is_gate_closed() => {
+            Phase::Settle if !context.plane.is_gate_closed() => {
                 let has_new_programs = context.plane.prepare_balancing(context.ports, &plan.next);
                 if has_new_programs || has_new_ports {
                     context.plane.update_offload_ports(context.ports, false)?;
                 }
             }
-            Phase::Complete if has_new_ports => {
+            Phase::Release if has_new_ports => {
                 context.ports.store_queues(context.plane);
                 context.ports.restore_unused_devices(context.plane);
             }

@@ -52,19 +52,22 @@ pub(super) fn from_model(
         let transit = Transit { host: *host, heddle: heddle_ip, client, has_egress };
         (has_egress || reachable_ips.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
     };
-    let mut setup = HostSetup::default();
-    setup.device = name.clone();
-    setup.prefix = settings.device_prefix();
-    setup.mac = port.mac;
-    setup.heddle_mac = link.gateway_mac;
-    setup.transits = port.addresses.iter().filter_map(to_transit).collect();
-    setup.subnets = subnets;
-    setup.bridged =
-        link_routes().filter_map(|(prefix, name)| bridged_subnet(model, *prefix, name)).collect();
-    setup.forwards = forwards;
-    setup.firewall = settings.firewall;
-    setup.forward_other = settings.forward_other;
-    setup.closed_ports = closed_ports(model);
+    let mut setup = HostSetup {
+        device: name.clone(),
+        prefix: settings.device_prefix(),
+        mac: port.mac,
+        heddle_mac: link.gateway_mac,
+        transits: port.addresses.iter().filter_map(to_transit).collect(),
+        subnets,
+        bridged: link_routes()
+            .filter_map(|(prefix, name)| bridged_subnet(model, *prefix, name))
+            .collect(),
+        forwards,
+        firewall: settings.firewall,
+        forward_other: settings.forward_other,
+        closed_ports: closed_ports(model),
+        ..HostSetup::default()
+    };
     for link in model.routed_links() {
         let versions = [true, false].into_iter().filter(|is_v4| link.forwards(*is_v4));
         setup

@@ -17,15 +17,15 @@ pub(crate) fn members(network: &Network, tables: &Tables) -> impl Iterator<Item 
 }
 
 pub(crate) fn cards(network: &Network, tables: &Tables) -> impl Iterator<Item = PortId> {
-    members(network, tables).filter(|port| tables.port(*port).bars.has(Features::CARD))
+    members(network, tables).filter(|port| tables.port(*port).features.has(Features::CARD))
 }
 
 /// The cards that have a carrier, and are not blocked.
 pub(crate) fn open_cards(network: &Network, tables: &Tables, ports: &Ports) -> Vec<PortId> {
     let is_open = |port: &PortId| {
-        let features = tables.port(*port).bars;
-        !features.has(Features::BLOCKED)
-            && (features.is_host_port() || ports.port(*port).is_some_and(Port::has_carrier))
+        let row = tables.port(*port);
+        !row.features.has(Features::BLOCKED)
+            && (row.isolation.is_host_port() || ports.port(*port).is_some_and(Port::has_carrier))
     };
     cards(network, tables).filter(is_open).collect()
 }

@@ -50,7 +50,7 @@ fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkS
     }
     let network = &model.networks.get(&endpoint.spec.network)?.spec;
     let leads_to_lan = match &port.device {
-        Device::Driven { link, .. } => match link.kind.as_deref() {
+        Device::Socket { link, .. } => match link.kind.as_deref() {
             None | Some("bond" | "team" | "vlan") => true,
             Some("veth") => endpoint.addresses.is_empty() && endpoint.spec.mac.is_none(),
             Some(_) => false,
@@ -71,7 +71,7 @@ fn device_state(model: &Model, endpoint: &Endpoint, port: &Port) -> Option<LinkS
 /// As in a Linux bridge, a frame may leave by a LAN port if it fits the card. An overlay's MTU also
 /// limits the MSS of TCP through its tunnels, so there it is never exceeded.
 fn lan_mtu(port: &Port, network: &config::NetworkConfig) -> Option<Mtu> {
-    let Device::Driven { link, .. } = &port.device else { return None };
+    let Device::Socket { link, .. } = &port.device else { return None };
     let mtu = Mtu::new(u16::try_from(link.mtu).unwrap_or(u16::MAX))?;
     Some(if network.overlay.is_some() { mtu.min(network.mtu) } else { mtu })
 }

@@ -80,7 +80,7 @@ impl Loops {
         let suspects = flapping.map(|port| port.name()).chain(self.iter().flat_map(<[_; 2]>::from));
         let suspects: BTreeSet<_> = suspects.filter_map(|name| model.port(name)).collect();
         let is_probed =
-            |id: &PortId| tables.port(*id).bars.has(Features::CARD) || suspects.contains(id);
+            |id: &PortId| tables.port(*id).features.has(Features::CARD) || suspects.contains(id);
         self.probed = ports.iter().map(|(id, _)| *id).filter(is_probed).collect();
         let probes = self.probed.iter().filter_map(|port| {
             let segment =
@@ -117,7 +117,9 @@ impl Loops {
             let owner = ports.port(id).map(|port| port.owner());
             matches!(owner, Some(PortOwner::Endpoint(endpoint)) if !endpoint.is_host_port())
         };
-        ends.sort_by_key(|id| (can_block(*id), !tables.port(*id).bars.has(Features::CARD), *id));
+        ends.sort_by_key(|id| {
+            (can_block(*id), !tables.port(*id).features.has(Features::CARD), *id)
+        });
         let other_port = ports.port(ends[0])?.name();
         let port = ports.port(ends[1]).filter(|_| can_block(ends[1]))?.name();
         let blocked = Blocked { other_port: other_port.to_owned(), missed_rounds: 0 };
@@ -134,8 +136,8 @@ impl Loops {
     fn relay(&self, plane: &Plane, from: PortId, probe: &Notice) {
         let tables = plane.tables();
         let is_open_card = |port: PortId| {
-            let bars = tables.port(port).bars;
-            bars.has(Features::CARD) && !bars.has(Features::BLOCKED)
+            let features = tables.port(port).features;
+            features.has(Features::CARD) && !features.has(Features::BLOCKED)
         };
         let cards =
             self.probed.iter().copied().filter(|port| is_open_card(from) && is_open_card(*port));

@@ -99,7 +99,7 @@ impl Switch {
 
     /// Whether a port leads to a LAN.
     pub fn is_lan_card(&self, port: PortId) -> bool {
-        self.plane.tables().port(port).bars.has(Features::CARD)
+        self.plane.tables().port(port).features.has(Features::CARD)
     }
 
     /// Sends a notice to the other hosts on a network's LAN. `sender` determines its MAC address.

@@ -268,8 +268,8 @@ impl LanTimers {
 fn local_announcements(network: &Network, tables: &Tables, vip: IpAddr) -> Vec<Outgoing> {
     let frame_for = |port: PortId| {
         let row = tables.port(port);
-        let mac = if row.bars.is_host_port() { RELAY_MAC } else { network.gateway_mac };
-        let is_local = matches!(row.role, Role::Endpoint(_)) && !row.bars.has(Features::CARD);
+        let mac = if row.isolation.is_host_port() { RELAY_MAC } else { network.gateway_mac };
+        let is_local = matches!(row.role, Role::Endpoint(_)) && !row.features.has(Features::CARD);
         is_local.then(|| copies(network, &[port], &announcement(mac, vip)))
     };
     members(network, tables).filter_map(frame_for).flatten().collect()

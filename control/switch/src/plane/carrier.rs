@@ -20,14 +20,14 @@ pub(super) fn raise_carriers(resources: &PortResources, ports: &[&Port]) {
     let is_down = |port: &Port| {
         matches!(
             (&port.spec, &port.device),
-            (PortSpec::Engine(_), Device::Driven { adopted: false, .. })
+            (PortSpec::Engine(_), Device::Socket { adopted: false, .. })
         )
     };
     for port in ports.iter().filter(|port| port.open_generation().is_some() && !is_down(port)) {
         port.spec.in_container(port.name(), &device::wait_until_running);
     }
     for port in ports {
-        if let Device::Tap { adopted: true, .. } | Device::Driven { adopted: true, .. } =
+        if let Device::Tap { adopted: true, .. } | Device::Socket { adopted: true, .. } =
             port.device
         {
             port.spec.in_container(port.name(), &device::flush_unresolved_neighbors);
@@ -41,7 +41,7 @@ fn set_carrier(resources: &PortResources, port: &Port) {
         (Device::Tap { carrier, .. }, _) => {
             let _ = tap_device::set_carrier(carrier.as_fd(), true);
         }
-        (Device::Driven { link, .. }, PortSpec::Veth(..)) => {
+        (Device::Socket { link, .. }, PortSpec::Veth(..)) => {
             let _ = resources.netlink().map(|mut netlink| netlink.set_up(link.index));
         }
         _ => {}

@@ -60,7 +60,7 @@ pub(crate) struct Connections {
     /// The deadline after which connections inherited from a previous process are aborted if their
     /// backend is still unknown.
     adoption_deadline: Option<Tick>,
-    /// The revision of the service tables ([`Tables::served`]) against which connections were last
+    /// The revision of the service tables ([`Tables::nat_generation`]) against which connections were last
     /// checked.
     checked_revision: u64,
     expiry: ExpiryScan,
@@ -127,8 +127,8 @@ impl Connections {
         scope: &Scope,
     ) {
         // During a hot restart, the old process may still serve the connections.
-        if datapath.tables.served != self.checked_revision && !datapath.is_taking_over {
-            self.checked_revision = datapath.tables.served;
+        if datapath.tables.nat_generation != self.checked_revision && !datapath.is_taking_over {
+            self.checked_revision = datapath.tables.nat_generation;
             self.reset_unserved(datapath, previous, scope);
         } else {
             datapath.revalidate_flows(scope);

@@ -17,6 +17,7 @@ use netdev::netns::{self, Netns};
 use thiserror::Error;
 
 use super::io_backend::IoBackendError;
+use crate::stable_text::StableText;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DeviceConfig {
@@ -51,10 +52,15 @@ impl DeviceConfig {
     pub(super) fn key(&self) -> String {
         let Self { name, alias, instance, mac, mtu, addresses, gateways, source_routes, .. } = self;
         format!(
-            "Wanted {{ name: {name:?}, alias: {alias:?}, instance: {instance:?}, mac: {mac}, \
-             mtu: Mtu({}), addresses: {addresses:?}, gateways: {gateways:?}, \
-             answering: {source_routes:?} }}",
-            mtu.bytes()
+            "Wanted {{ name: {}, alias: {}, instance: {}, mac: {mac}, mtu: Mtu({}), addresses: {}, \
+             gateways: {}, answering: {} }}",
+            name.text(),
+            alias.text(),
+            instance.text(),
+            mtu.bytes(),
+            addresses.text(),
+            gateways.text(),
+            source_routes.text()
         )
     }
 

@@ -22,6 +22,7 @@ use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::PortResources;
 use super::tap::{self, Opened};
 use super::veth;
+use crate::stable_text::StableText;
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -50,12 +51,12 @@ impl DeviceKind for EngineDevice {
     }
 
     fn queue_key(&self) -> Option<String> {
-        Some(format!("handover {} {:?}", self.config.alias, self.veth_io))
+        Some(format!("handover {} {}", self.config.alias, self.veth_io.text()))
     }
 
     fn settings_key(&self) -> Option<String> {
         let Self { target_netns, config, veth_io } = self;
-        Some(format!("Handover({target_netns:?}, {}, {veth_io:?})", config.key()))
+        Some(format!("Handover({}, {}, {})", target_netns.text(), config.key(), veth_io.text()))
     }
 
     fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {
@@ -145,7 +146,7 @@ impl EngineDevice {
             veth::disable_vlan_insertion(&netns, &self.config.name)?;
         }
         let backend = queues.open_backend(private, &near, FrameMatch::All(io))?;
-        Ok(Device::Driven { link: near, netns: netns_id, drive: backend, adopted: is_adopted })
+        Ok(Device::Socket { link: near, netns: netns_id, drive: backend, adopted: is_adopted })
     }
 
     /// Looks for the device in the container's namespace, then in heddle's. It is absent if it was

@@ -87,8 +87,8 @@ impl Fences {
     /// Replaces the fences in tables that are about to be published.
     pub(super) fn apply(&mut self, tables: &mut Tables) {
         for port in self.fenced_ports.drain(..) {
-            let bars = &mut tables.ports.row_mut(port.index()).bars;
-            *bars = bars.without_fences();
+            let isolation = &mut tables.ports.row_mut(port.index()).isolation;
+            *isolation = isolation.without_fences();
         }
         for (number, (peer, addresses)) in self.resolved.iter().enumerate() {
             let mut ports: Vec<_> = addresses.iter().filter_map(|ip| owner(tables, *ip)).collect();
@@ -96,8 +96,8 @@ impl Fences {
                 ports.push(*peer);
             }
             for port in ports {
-                let bars = &mut tables.ports.row_mut(port.index()).bars;
-                *bars = bars.with_fence(number);
+                let isolation = &mut tables.ports.row_mut(port.index()).isolation;
+                *isolation = isolation.with_fence(number);
                 self.fenced_ports.push(port);
             }
         }
@@ -132,9 +132,9 @@ fn released_by(change: &Change) -> Vec<Released> {
 /// The local endpoint that has an address now.
 fn owner(tables: &Tables, address: Neighbor) -> Option<PortId> {
     let mac = tables.neighbors.find(address)?;
-    let port = tables.stations.find(Key::new(address.segment, mac)?)?;
+    let port = tables.static_macs.find(Key::new(address.segment, mac)?)?;
     let row = tables.port(port);
-    (matches!(row.role, Role::Endpoint(_)) && !row.bars.is_host_port()).then_some(port)
+    (matches!(row.role, Role::Endpoint(_)) && !row.isolation.is_host_port()).then_some(port)
 }
 
 fn silent_peers(model: &Model) -> impl Iterator<Item = &String> {

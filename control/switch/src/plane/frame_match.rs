@@ -119,7 +119,7 @@ impl FrameMatch<'_> {
             Self::All(_) => Ok(None),
             Self::Macs { macs: None, .. } => Err(IoBackendError::AnyMac(name.to_owned())),
             Self::Macs { macs: Some(macs), .. } => {
-                Ok(Some(macs.iter().copied().map(Rule::Station).collect()))
+                Ok(Some(macs.iter().copied().map(Rule::Mac).collect()))
             }
             Self::Tunnels(_, tunnels) => {
                 let Tunnels { address, other_address, port, has_esp, .. } = *tunnels;

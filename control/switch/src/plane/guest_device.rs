@@ -20,6 +20,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::{PortResources, PortResourcesError};
+use crate::stable_text::StableText;
 
 /// The namespace of guests' TAPs in the store.
 pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
@@ -60,7 +61,7 @@ impl DeviceKind for GuestDevice {
         isolate::attach_last(&mut netlink, index, 1)?;
         let link = self.configure(&mut netlink)?;
         let backend = queues.open_backend(&netns, &link, FrameMatch::All(Io::AfPacket))?;
-        Ok(Device::Driven {
+        Ok(Device::Socket {
             link,
             netns: netns.identity()?,
             drive: backend,
@@ -79,9 +80,11 @@ impl DeviceKind for GuestDevice {
     fn settings_key(&self) -> Option<String> {
         let Opener { user, group, is_multi_queue } = &self.opener;
         Some(format!(
-            "GuestDevice {{ config: {}, opener: Opener {{ user: {user:?}, group: {group:?}, \
+            "GuestDevice {{ config: {}, opener: Opener {{ user: {}, group: {}, \
              is_multi_queue: {is_multi_queue} }} }}",
-            self.config.key()
+            self.config.key(),
+            user.text(),
+            group.text()
         ))
     }
 

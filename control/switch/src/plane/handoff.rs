@@ -189,7 +189,7 @@ impl PortHandoff {
         let (link, has_esp, backend) = match &port.device {
             _ if session.is_some() => (None, false, "session".to_owned()),
             Device::Tap { .. } => (None, false, "tap".to_owned()),
-            Device::Driven { link, drive, .. } => {
+            Device::Socket { link, drive, .. } => {
                 (Some(link.index), drive.has_esp(), drive.to_string())
             }
             Device::Memory(_) | Device::Waiting { .. } => return None,

@@ -15,6 +15,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
+use crate::stable_text::StableText;
 
 /// A device that is found by its name. `mtu` is the MTU that its networks need.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,7 +115,7 @@ impl DeviceKind for HostDevice {
         }
         let netns_id = netns.identity()?;
         let backend = queues.open_backend(&netns, &link, self.matched_frames())?;
-        Ok(Device::Driven { link, netns: netns_id, drive: backend, adopted: false })
+        Ok(Device::Socket { link, netns: netns_id, drive: backend, adopted: false })
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -123,8 +124,10 @@ impl DeviceKind for HostDevice {
 
     fn queue_key(&self) -> Option<String> {
         Some(match self {
-            Self::Existing { netns, name, io, .. } => format!("device {io:?} {name} {netns:?}"),
-            Self::Parent { name, io, .. } => format!("parent {io:?} {name}"),
+            Self::Existing { netns, name, io, .. } => {
+                format!("device {} {name} {}", io.text(), netns.text())
+            }
+            Self::Parent { name, io, .. } => format!("parent {} {name}", io.text()),
             Self::Underlay {
                 name,
                 io,
@@ -133,7 +136,7 @@ impl DeviceKind for HostDevice {
             } => {
                 let suffix = if *fragments { " fragments" } else { "" };
                 let any = if *answers_any_address { " any" } else { "" };
-                format!("underlay {io:?} {name} {address} {port}{suffix}{any}")
+                format!("underlay {} {name} {address} {port}{suffix}{any}", io.text())
             }
         })
     }

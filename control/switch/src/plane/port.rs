@@ -52,8 +52,7 @@ pub struct Port {
     /// The state of the port's device.
     pub device: Device,
     /// Set if the device's MTU is too small for its networks.
-    #[doc(alias = "mtu_problem")]
-    pub narrow: Option<MtuMismatch>,
+    pub mtu_mismatch: Option<MtuMismatch>,
     owner: PortOwner,
     pub(super) spec: PortSpec,
     pub(super) mirror: Option<MirrorTarget>,
@@ -121,8 +120,7 @@ pub enum Device {
         adopted: bool,
     },
     /// A kernel device with AF_XDP, packet or UDP sockets.
-    #[doc(alias = "Socket")]
-    Driven {
+    Socket {
         /// heddle's end of a veth, or an existing device.
         link: Link,
         /// The namespace of the veth's container end, or of the existing device.
@@ -170,7 +168,7 @@ impl Port {
             owner,
             counters: plane.workers.new_counters(),
             device: Device::waiting("not tried yet".to_owned(), None),
-            narrow: None,
+            mtu_mismatch: None,
             member: None,
             open_count: 0,
             is_abandoned: false,
@@ -212,7 +210,7 @@ impl Port {
     /// Whether the port has sockets on a device with carrier. A guest's TAP has that while a
     /// hypervisor has it open, and a vhost-user port while the guest's rings are started.
     pub fn has_carrier(&self) -> bool {
-        matches!(&self.device, Device::Driven { link, .. } if link.carrier)
+        matches!(&self.device, Device::Socket { link, .. } if link.carrier)
             || self.session.borrow().as_ref().is_some_and(|session| session.is_running())
     }
 
@@ -238,7 +236,7 @@ impl Port {
         match (&self.device, &self.spec) {
             (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),
             (_, spec) if let Some(path) = spec.session_socket() => Some(path.display().to_string()),
-            (Device::Driven { .. }, PortSpec::Engine(device)) => {
+            (Device::Socket { .. }, PortSpec::Engine(device)) => {
                 name().filter(|_| device.is_in_own_netns())
             }
             _ => name(),
@@ -307,7 +305,7 @@ impl Port {
     /// is retried at once.
     pub(super) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
         if self.xdp_unreachable_peer != peer
-            && let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device
+            && let Device::Socket { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device
         {
             *refused = None;
         }
@@ -319,7 +317,7 @@ impl Port {
     pub(crate) fn needs_polling(&self) -> bool {
         match (&self.device, &self.spec) {
             (Device::Tap { .. } | Device::Memory(_), _) => false,
-            (Device::Driven { drive, .. }, spec) => {
+            (Device::Socket { drive, .. }, spec) => {
                 drive.is_xdp() || spec.host_device().is_some_and(|host| host.netns_path().is_some())
             }
             (Device::Waiting { .. }, _) => true,
@@ -339,6 +337,6 @@ impl Port {
     }
 
     pub(super) fn backend(&self) -> Option<&IoBackend> {
-        if let Device::Driven { drive, .. } = &self.device { Some(drive) } else { None }
+        if let Device::Socket { drive, .. } = &self.device { Some(drive) } else { None }
     }
 }

@@ -85,7 +85,7 @@ impl InheritedPort {
         let request = queues.open_request(&socket_netns, &link, frame_match);
         let opened = io_backend::take_over(&request, self)?.ok_or(PortError::Held)?;
         queues.attach(opened.placements)?;
-        Ok(Device::Driven { link, netns, drive: opened.backend, adopted: false })
+        Ok(Device::Socket { link, netns, drive: opened.backend, adopted: false })
     }
 }
 

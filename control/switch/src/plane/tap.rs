@@ -22,6 +22,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::DeviceKind;
 use super::private_netns::PortResources;
+use crate::stable_text::StableText;
 
 /// A TAP that heddle creates and configures in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl DeviceKind for TapDevice {
     }
 
     fn settings_key(&self) -> Option<String> {
-        Some(format!("Tap({:?}, {})", self.netns, self.config.key()))
+        Some(format!("Tap({}, {})", self.netns.text(), self.config.key()))
     }
 
     fn reconfigure(&self, _: &PortResources) -> Result<(), DeviceError> {

@@ -31,6 +31,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::DeviceKind;
 use super::private_netns::PortResources;
+use crate::stable_text::StableText;
 
 /// A veth whose far end heddle configures in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl DeviceKind for VethDevice {
         if !is_adopted && matches!(backend, IoBackend::Packet(_)) {
             offload::prepare_veth(queues.resources(), &near);
         }
-        Ok(Device::Driven { link: near, netns: identity, drive: backend, adopted: is_adopted })
+        Ok(Device::Socket { link: near, netns: identity, drive: backend, adopted: is_adopted })
     }
 
     fn netns(&self) -> Option<Identity> {
@@ -70,11 +71,11 @@ impl DeviceKind for VethDevice {
 
     fn queue_key(&self) -> Option<String> {
         let DeviceConfig { name, alias, .. } = &self.config;
-        Some(format!("veth {:?} {name} {alias} {}", self.io, self.netns.display()))
+        Some(format!("veth {} {name} {alias} {}", self.io.text(), self.netns.display()))
     }
 
     fn settings_key(&self) -> Option<String> {
-        Some(format!("Veth({:?}, {}, {:?})", self.netns, self.config.key(), self.io))
+        Some(format!("Veth({}, {}, {})", self.netns.text(), self.config.key(), self.io.text()))
     }
 
     fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {

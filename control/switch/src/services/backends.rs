@@ -11,6 +11,7 @@ use model::{BackendStatus, Inventory};
 use protocols::health::{CheckReport, CheckResults, CheckSpec, InitialState, ServiceChecks};
 
 use super::checks::checks_of;
+use super::{BackendPort, RemoteFailures};
 use crate::plane::Plane;
 
 #[derive(Debug, Default)]
@@ -19,8 +20,7 @@ pub(crate) struct BackendHealth {
     pub(super) results: CheckResults,
     /// By the service's name.
     services: BTreeMap<String, CheckedService>,
-    /// The failing backends that each peer has reported, with their services.
-    pub(super) remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
+    pub(super) remote_failures: RemoteFailures,
     /// The services that are about to be removed. Their backends stay out of service whatever the
     /// checks report.
     pub(crate) closed: BTreeSet<String>,
@@ -49,7 +49,7 @@ pub(super) struct LocalCheck {
 
 impl BackendHealth {
     pub(crate) fn services_with_remote_failures(&self) -> BTreeSet<String> {
-        self.remote_failures.values().flatten().map(|(service, _)| service.clone()).collect()
+        self.remote_failures.values().flatten().map(|failure| failure.service.clone()).collect()
     }
 
     /// Starts and stops the checks of `services` after a change. Returns a plan if that changes the
@@ -164,7 +164,7 @@ impl BackendHealth {
             // A backend that has not been checked yet has not failed.
             return None;
         } else if checks.is_empty() {
-            return Some((self.fails_without_check(model, service, backend)?, Vec::new()));
+            return self.failures_without_check(model, service, backend);
         }
         let fails = |check: &&LocalCheck| match (&check.latest, check.listener) {
             (Some(report), _) => !report.result.is_up,
@@ -177,31 +177,34 @@ impl BackendHealth {
 
     /// A backend that this host does not check is up, unless its own host reports a failure or it
     /// has to pass a check first.
-    fn fails_without_check(
+    fn failures_without_check(
         &self,
         model: &Model,
         service: &Service,
         backend: &BackendTarget,
-    ) -> Option<bool> {
+    ) -> Option<(bool, Vec<u16>)> {
         let spec = &service.spec;
         if spec.health.is_none() || spec.backend(backend).is_some_and(|backend| !backend.is_checked)
         {
-            return Some(false);
+            return Some((false, Vec::new()));
         } else if let Some(host) = model.host(service.segment, backend) {
-            let failing = self.remote_failures.get(host);
-            return Some(
-                failing.is_some_and(|it| it.contains(&(spec.name.clone(), backend.clone()))),
-            );
+            let fails = |port| {
+                let subject =
+                    BackendPort { service: spec.name.clone(), backend: backend.clone(), port };
+                self.remote_failures.get(host).is_some_and(|failures| failures.contains(&subject))
+            };
+            let ports = spec.ports_checked_alone().into_iter().filter(|port| fails(Some(*port)));
+            return Some((fails(None), ports.collect()));
         }
         let subnets = &model.networks.get(spec.network_of_backends())?.spec.subnets;
-        if !model.awaits_first_check || subnets.iter().all(|subnet| subnet.gateway.is_none()) {
-            return Some(false);
+        if subnets.iter().all(|subnet| subnet.gateway.is_none()) {
+            return Some((false, Vec::new()));
         }
         // The checks of any other backend begin once heddle has its own address and the backend's.
         let is_down = spec.backend(backend).is_some_and(|backend| backend.state == State::Down);
         let is_missing = model.external_path(service, backend).is_none()
             && model.address_owner(service.segment, backend).is_none();
-        (is_down || is_missing).then_some(true)
+        (is_down || is_missing).then_some((true, Vec::new()))
     }
 }
 
@@ -214,7 +217,7 @@ fn plan_checks(
 ) -> (BackendChecks, Vec<(CheckSpec, InitialState)>) {
     let mut backends = BTreeMap::<_, Vec<_>>::new();
     let mut checks = Vec::new();
-    for (backend, status) in service.spec.backends.iter().zip(&service.standings) {
+    for (backend, status) in service.spec.backends.iter().zip(&service.backend_statuses) {
         let target = &backend.target;
         for spec in checks_of(model, service, backend) {
             let listener = spec.listener;
@@ -224,8 +227,7 @@ fn plan_checks(
             let fails =
                 listener.map_or(status.is_failing, |it| service.fails_at(target, status, it));
             // A hot restart hands over the state of a backend, but not those of its ports.
-            let is_provisional = latest.is_none()
-                && (listener.is_some() || model.awaits_first_check && !is_hot_restart);
+            let is_provisional = latest.is_none() && (listener.is_some() || !is_hot_restart);
             let check = LocalCheck { listener, port: spec.target.at.port(), latest };
             backends.entry(target.clone()).or_default().push(check);
             checks.push((spec, InitialState { is_up: !fails, is_provisional }));
@@ -246,15 +248,10 @@ pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<S
             | Change::ServiceChanged { new: service, .. } => {
                 names.insert(service.spec.name.clone());
             }
-            Change::EndpointAdded(_)
-            | Change::EndpointRemoved(_)
-            | Change::EndpointChanged { .. } => {
-                backend_services.extend(model.backed_by(change));
-            }
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. } => {
                 networks.insert(&network.spec.name);
             }
-            _ => {}
+            _ => backend_services.extend(model.backed_by(change)),
         }
     }
     let networks = networks.into_iter().filter_map(|name| model.networks.get(name));

@@ -1,8 +1,6 @@
 //! The health checks that this host runs for a service.
 
-use config::Check;
 use config::service::{Backend, State};
-use dataplane::wire::protocol;
 use model::objects::{Model, Service};
 use protocols::health::{CheckSpec, Target};
 
@@ -13,19 +11,18 @@ pub(super) fn checks_of(model: &Model, service: &Service, backend: &Backend) -> 
     let Some(rule) = service.spec.health.as_ref().filter(|_| is_checked) else {
         return Vec::new();
     };
-    let protocol = if rule.check == Check::Udp { protocol::UDP } else { protocol::TCP };
-    let listeners = &service.spec.ports;
-    let ports = listeners.iter().filter(|it| it.protocol == protocol).map(|listener| listener.port);
-    let mut ports = Vec::from_iter(ports);
-    if rule.each_port && !ports.is_empty() {
-        ports.sort_unstable();
-        ports.dedup();
+    let ports = service.spec.ports_checked_alone();
+    if !ports.is_empty() {
         let check_at = |port| {
             Some(CheckSpec { listener: Some(port), ..check(model, service, backend, port)? })
         };
         return ports.into_iter().filter_map(check_at).collect();
     }
-    let port = ports.first().copied().or(listeners.first().map(|it| it.port)).or(rule.port);
+    let listeners = service.spec.ports.iter();
+    let best = listeners.min_by_key(|listener| {
+        (listener.protocol != rule.protocol(), !rule.checks_alone(listener))
+    });
+    let port = best.map(|listener| listener.port).or(rule.port);
     Vec::from_iter(port.and_then(|port| check(model, service, backend, port)))
 }
 

@@ -113,8 +113,8 @@ impl ConntrackUsage {
         let clients = self.top_client.over_quota(plane.connections(), created, now, client_of);
         let port_of = |entry: &Connection| PortId(entry.segment.0);
         let ports = self.top_port.over_quota(plane.flows(), flows_created, now, port_of);
-        let clients = clients.filter(|clients| *clients != *tables.crowding);
-        let ports = ports.filter(|ports| *ports != *tables.talkative);
+        let clients = clients.filter(|clients| *clients != *tables.clients_over_limit);
+        let ports = ports.filter(|ports| *ports != *tables.ports_over_limit);
         if clients.is_none() && ports.is_none() {
             return Ok(());
         }
@@ -124,14 +124,14 @@ impl ConntrackUsage {
                 let address = std::net::IpAddr::from(client.address);
                 tracing::warn!(%address, "client has too many connections; new ones are refused");
             }
-            new_tables.crowding = Arc::new(clients);
+            new_tables.clients_over_limit = Arc::new(clients);
         }
         if let Some(ports) = ports {
             for port in ports.iter().filter(|port| tables.has_acl_flow_quota(**port)) {
                 let port = all_ports.port(*port).map(Port::name);
                 tracing::warn!(port, "port has too many ACL flows; new ones are not tracked");
             }
-            new_tables.talkative = Arc::new(ports);
+            new_tables.ports_over_limit = Arc::new(ports);
         }
         Ok(plane.publish(new_tables)?)
     }

@@ -5,6 +5,7 @@ mod backends;
 mod checks;
 mod conntrack_usage;
 mod health;
+mod peer_checks;
 mod readiness;
 mod removal;
 mod stored_health;
@@ -16,7 +17,9 @@ use std::sync::Arc;
 
 use config::service::BackendTarget;
 use model::BackendStatus;
-use model::objects::{Change, Service};
+use model::objects::Service;
+use protocols::guest::Event;
+use protocols::guest::notice::Notice;
 use protocols::health::CheckResult;
 use tokio::sync::Notify;
 
@@ -30,8 +33,25 @@ pub use readiness::Readiness;
 pub use removal::AbortedConnections;
 use stored_health::StoredHealth;
 
+/// A service's backend, as a whole or at one listener.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackendPort {
+    /// The service's name.
+    pub service: String,
+    /// The backend.
+    pub backend: BackendTarget,
+    /// The first port of the listener; `None` for all.
+    pub port: Option<u16>,
+}
+
+/// What fails its check on other hosts, by the peer's name.
+pub type RemoteFailures = BTreeMap<String, BTreeSet<BackendPort>>;
+
 #[derive(Default)]
 pub(crate) struct Services {
+    /// The reports of the cluster's members.
+    cluster_failures: RemoteFailures,
+    peer_checks: peer_checks::PeerChecks,
     health: BackendHealth,
     stored: StoredHealth,
     usage: ConntrackUsage,
@@ -64,7 +84,9 @@ impl Switch {
         let is_up = |check: &&LocalCheck| check.latest.as_ref().is_some_and(|it| it.result.is_up);
         let Some(check) = own_check.or_else(|| checks.iter().find(is_up)).or(checks.first()) else {
             let host = self.inventory.objects().host(service.segment, backend);
-            let host = host.filter(|_| status.is_failing)?;
+            let host = host.filter(|_| {
+                listener.map_or(status.is_failing, |port| service.fails_at(backend, &status, port))
+            })?;
             return Some((Health { is_up: false, last: format!("reported by {host}") }, None));
         };
         let health = match &check.latest {
@@ -121,7 +143,7 @@ impl Switch {
     pub fn failing(&self) -> BTreeSet<(String, String)> {
         let services = self.inventory.objects().services.values();
         let failures = services.flat_map(|service| {
-            let backends = service.spec.backends.iter().zip(&service.standings);
+            let backends = service.spec.backends.iter().zip(&service.backend_statuses);
             let failures = backends.filter(|(_, status)| status.is_failing);
             failures.map(|(backend, _)| (service.spec.name.clone(), backend.target.to_string()))
         });
@@ -152,18 +174,36 @@ impl Switch {
         self.apply_plan_if_any(plan)
     }
 
-    /// Stores the failing backends that each peer reports. A report applies only to the backends on
-    /// that peer.
-    pub fn set_remote_failures(
+    /// Stores the failures that each member of the cluster reports. A report applies only to the
+    /// backends on that member.
+    pub fn set_remote_failures(&mut self, failures: RemoteFailures) -> Result<(), SwitchError> {
+        self.services.cluster_failures = failures;
+        self.apply_remote_failures()
+    }
+
+    /// Handles a static peer's query for the results of health checks, or its reply.
+    pub fn receive_health_notice(
         &mut self,
-        failing: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
+        event: &Event,
+        notice: &Notice,
     ) -> Result<(), SwitchError> {
-        if self.services.health.remote_failures == failing {
+        let (parts, context) = self.split();
+        if let Some(key) = context.peer_of(event) {
+            parts.services.peer_checks.receive(key, notice, &context);
+        }
+        self.apply_remote_failures()
+    }
+
+    /// Each service with a static peer whose backends count as up, because it reports no results.
+    pub fn unchecked_backends(&self) -> BTreeSet<(&str, &str)> {
+        self.services.peer_checks.unchecked()
+    }
+
+    pub(crate) fn apply_remote_failures(&mut self) -> Result<(), SwitchError> {
+        let services = self.services.merge_remote_failures();
+        if services.is_empty() {
             return Ok(());
         }
-        let mut services = self.services.health.services_with_remote_failures();
-        self.services.health.remote_failures = failing;
-        services.extend(self.services.health.services_with_remote_failures());
         let plan = self.services.health.update_checks(&services, &self.inventory, &self.plane);
         self.apply_plan_if_any(plan)
     }
@@ -176,12 +216,13 @@ impl Part for Services {
         plan: &mut Transition,
         context: &mut Context<'_>,
     ) -> Result<(), SwitchError> {
-        if phase != Phase::Complete {
+        if phase != Phase::Release {
             return Ok(());
         }
         let mut services = backends::affected_services(&plan.changes, &plan.next);
-        if plan.changes.iter().any(Change::concerns_remote) {
-            services.extend(self.health.services_with_remote_failures());
+        if plan.changes.iter().any(|change| change.concerns_remote() || change.concerns_service()) {
+            self.peer_checks.follow(context);
+            services.extend(self.merge_remote_failures());
         }
         if !services.is_empty() {
             plan.follow_up = self.health.update_checks(&services, context.inventory, context.plane);
@@ -191,6 +232,19 @@ impl Part for Services {
 }
 
 impl Services {
+    /// Combines the reports of the cluster and of static peers. Returns the services that may differ.
+    fn merge_remote_failures(&mut self) -> BTreeSet<String> {
+        let mut failures = self.peer_checks.failures();
+        failures.extend(self.cluster_failures.clone());
+        if self.health.remote_failures == failures {
+            return BTreeSet::new();
+        }
+        let mut services = self.health.services_with_remote_failures();
+        self.health.remote_failures = failures;
+        services.extend(self.health.services_with_remote_failures());
+        services
+    }
+
     pub(crate) fn inherited_health(&self) -> Option<Arc<model::InheritedHealth>> {
         self.stored.inherited.clone()
     }
@@ -199,6 +253,7 @@ impl Services {
     pub(crate) fn maintain(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
         let model = context.model();
         context.plane.maintain_connections(!model.services.is_empty())?;
+        self.peer_checks.maintain(context);
         self.usage.recount(context.plane, model);
         self.usage.prolong_affinities(context.plane, model);
         self.usage.enforce_quotas(context.plane, context.ports)

@@ -5,6 +5,7 @@ use model::BackendEligibility;
 use model::objects::Service;
 
 use crate::Switch;
+use crate::stable_text::StableText;
 
 /// What this host can serve of one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,10 +38,10 @@ impl Switch {
             {
                 serving += 1;
                 let failing_ports = service.failing_ports.iter().filter(|(it, _)| it == target);
-                let failing_ports = Vec::from_iter(failing_ports.map(|(_, port)| port));
+                let failing_ports = Vec::from_iter(failing_ports.map(|(_, port)| *port));
                 let machine = model
                     .external_path(service, target)
-                    .map(|_| format!("{target} {failing_ports:?}"));
+                    .map(|_| format!("{target} {}", failing_ports.text()));
                 parts.push(machine.unwrap_or_default());
             }
         }
@@ -52,7 +53,7 @@ impl Switch {
         Readiness {
             has_results: service.spec.backends.iter().all(has_result),
             serving,
-            digest: fnv1a(format!("{vip:?} {port:?} {parts:?}").bytes()),
+            digest: fnv1a([vip.text(), port.text(), parts.text()].join(" ").bytes()),
         }
     }
 }

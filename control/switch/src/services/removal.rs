@@ -79,7 +79,7 @@ impl Switch {
         let reopened = names.iter().map(|name| (name.clone(), None));
         let next_tables =
             compile::close_lost_ports(&tables, self.inventory.objects(), &reopened.collect());
-        if next_tables.served != tables.served {
+        if next_tables.nat_generation != tables.nat_generation {
             self.plane.publish(next_tables)?;
         }
         Ok(())

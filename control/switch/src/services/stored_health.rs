@@ -1,4 +1,4 @@
-//! Keeps the results of health checks through a restart, for `host.await_first_check`.
+//! Keeps the results of health checks through a restart.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,11 +31,10 @@ impl StoredHealth {
 
     pub(super) fn store(&mut self, model: &Model) {
         let mut passing = BTreeSet::new();
-        let services = model.services.values().take_while(|_| model.awaits_first_check);
-        for service in services.filter(|service| service.spec.health.is_some()) {
+        for service in model.services.values().filter(|service| service.spec.health.is_some()) {
             let with_failing_port =
                 BTreeSet::from_iter(service.failing_ports.iter().map(|(it, _)| it));
-            for (backend, status) in service.spec.backends.iter().zip(&service.standings) {
+            for (backend, status) in service.spec.backends.iter().zip(&service.backend_statuses) {
                 if !status.is_failing && !with_failing_port.contains(&backend.target) {
                     passing.insert((service.spec.name.clone(), backend.target.to_string()));
                 }

@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::pipeline::Egress;
 use model::objects::{Model, Network};
+use pipelines::tables::Role;
+use protocols::guest::Event;
 use protocols::guest::notice::Notice;
 use protocols::snooping::Outgoing;
 
@@ -154,13 +156,30 @@ pub(super) fn network_of(model: &Model, segment: SegmentId) -> Option<&Network> 
 }
 
 fn send_role(network: &Network, port: PortId, is_reply: bool, context: &Context<'_>) {
-    let tables = context.plane.tables();
-    if tables.port(port).role.encrypts(network.id) && context.paths.outbound_sas(port).is_none() {
-        return;
+    context.send_to_peer((network.id, port), &Notice::Role { is_hub: network.spec.hub, is_reply });
+}
+
+impl Context<'_> {
+    /// Whether the tunnel to a peer has the keys that a network needs.
+    pub(crate) fn can_send_to(&self, (segment, port): (SegmentId, PortId)) -> bool {
+        !self.plane.tables().port(port).role.encrypts(segment)
+            || self.paths.outbound_sas(port).is_some()
     }
-    let frame = Notice::Role { is_hub: network.spec.hub, is_reply }.frame(0).into();
-    let to = Some(Egress { port, segment: network.id });
-    context.plane.send_from_host_stack(vec![Outgoing { host: network.host, to, frame }]);
+
+    /// Sends a notice through the tunnel to a peer in one network, unless the keys are missing.
+    pub(crate) fn send_to_peer(&self, (segment, port): (SegmentId, PortId), notice: &Notice) {
+        let network = network_of(self.model(), segment);
+        let Some(network) = network.filter(|_| self.can_send_to((segment, port))) else { return };
+        let (to, frame) = (Some(Egress { port, segment }), notice.frame(0).into());
+        self.plane.send_from_host_stack(vec![Outgoing { host: network.host, to, frame }]);
+    }
+
+    /// The network and the peer from whose tunnel a notice has come, if it has.
+    pub(crate) fn peer_of(&self, event: &Event) -> Option<(SegmentId, PortId)> {
+        let tables = self.plane.tables();
+        matches!(tables.port(event.from).role, Role::Tunnel(_))
+            .then(|| (tables.port(event.subject).role.segment(), event.from))
+    }
 }
 
 #[cfg(test)]

@@ -163,7 +163,7 @@ impl Tunnels {
     pub(super) fn send_notice(&self, port: PortId, notice: &Notice, context: &Context<'_>) {
         let tables = context.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(port).role else { return };
-        let encrypted = tunnel.networks.iter().filter(|network| network.sealed);
+        let encrypted = tunnel.networks.iter().filter(|network| network.encrypted);
         let lost = self.keepalives.get(&port).map_or(0, |schedule| schedule.unanswered_rounds);
         let count = if lost > 1 || *notice == Notice::RekeyRequest { usize::MAX } else { 1 };
         let frames = encrypted.take(count).filter_map(|network| {

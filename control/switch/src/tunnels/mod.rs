@@ -89,7 +89,7 @@ impl Switch {
     /// model has not.
     pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.objects();
-        let changed_peers = self.paths.install_static_sas(model, &self.manual, since_epoch());
+        let changed_peers = self.paths.install_static_sas(model, &self.static_sas, since_epoch());
         self.tunnels.static_sas.adopt(&self.paths, &mut self.plane);
         self.split().1.reroute(&changed_peers)
     }
@@ -130,9 +130,7 @@ impl Switch {
     ) -> Result<Option<PeerId>, SwitchError> {
         let (parts, mut context) = self.split();
         if let Notice::Role { is_hub, is_reply } = *notice {
-            let tables = context.plane.tables();
-            if matches!(tables.port(event.from).role, pipelines::tables::Role::Tunnel(_)) {
-                let key = (tables.port(event.subject).role.segment(), event.from);
+            if let Some(key) = context.peer_of(event) {
                 parts.tunnels.hubs.receive(key, [is_hub, is_reply], &mut context)?;
             }
             return Ok(None);
@@ -187,7 +185,7 @@ impl Part for Tunnels {
                     rerouted.union(paths.install_static_sas(next, static_sas, since_epoch()));
                 self.static_sas.adopt(paths, plane);
             }
-            Phase::Finish => {
+            Phase::Settle => {
                 self.update_underlay(context)?;
                 self.update_routed_links(context)?;
                 self.sites.follow(affects_ports(changes), context);
@@ -331,7 +329,7 @@ impl Tunnels {
     fn retry_prober(&mut self, context: &Context<'_>) {
         let model = context.model();
         let port = model.underlay.as_ref().and_then(|underlay| context.ports.port(underlay.id));
-        let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
+        let is_open = port.is_some_and(|port| matches!(port.device, Device::Socket { .. }));
         if is_open && !self.was_underlay_open && self.pmtu.prober().is_none() {
             self.pmtu.update(model, context.paths);
         }

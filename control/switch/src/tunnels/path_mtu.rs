@@ -78,7 +78,7 @@ impl PmtuTracker {
         // The peer may lack a network, so each is tried while nothing is answered.
         let state = self.prober()?.status(port)?.state;
         let count = if matches!(state, State::Base | State::Unanswered) { usize::MAX } else { 1 };
-        let networks = tunnel.networks.iter().filter(|network| network.sealed).take(count);
+        let networks = tunnel.networks.iter().filter(|network| network.encrypted).take(count);
         let ip_len =
             if tunnel.underlay.address.is_ipv4() { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
         let overhead = ip_len + sa.in_udp.map_or(0, |_| udp::HEADER_LEN) + ESP_VXLAN_LEN;

@@ -60,7 +60,7 @@ fn parse_hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
         device: attributes.host_order_number(NHA_OIF)?.try_into().ok()?,
         gateway: attributes.address(NHA_GATEWAY),
         weight,
-        standing: NextHopState::from_flags(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
+        state: NextHopState::from_flags(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
     })
 }
 
@@ -87,7 +87,7 @@ mod tests {
         namespace.ip("route add 198.51.101.0/24 nhid 1");
         let next_hop = |gateway: &str, weight| {
             let gateway = Some(parse_ip(gateway));
-            NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
+            NextHop { device: index, gateway, weight, state: NextHopState::Usable }
         };
         namespace.with_netlink(|nl| {
             for compatible in ["1", "0"] {

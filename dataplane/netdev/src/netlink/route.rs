@@ -40,7 +40,7 @@ pub struct NextHop {
     /// The ECMP weight, at least 1.
     pub weight: u16,
     /// Whether the next hop is usable.
-    pub standing: NextHopState,
+    pub state: NextHopState,
 }
 
 /// The state of a next hop.
@@ -296,12 +296,7 @@ fn parse_hop(
     }
     let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
     let state = NextHopState::from_flags(is_down, is_encapsulated);
-    Some(NextHop {
-        device: device?,
-        gateway,
-        weight: u16::from(weight_minus_one) + 1,
-        standing: state,
-    })
+    Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, state })
 }
 
 pub(super) fn to_ip_addr(attribute: &RouteAddress) -> Option<IpAddr> {
@@ -328,7 +323,7 @@ mod tests {
     /// The next hops, sorted because their order varies for IPv6.
     fn sorted_hops(route: Result<Route, NoRoute>) -> Hops {
         let mut hops: Vec<_> =
-            route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();
+            route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.state)).collect();
         hops.sort_by_key(|hop| hop.0);
         hops
     }
@@ -342,7 +337,7 @@ mod tests {
         crate::require_root!();
         let (namespace, index) = host_with_veth();
         let on_link_route = lookup(&namespace, "192.0.2.7", None).unwrap();
-        let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
+        let hop = NextHop { device: index, gateway: None, weight: 1, state: Usable };
         let source = Some(parse_ip("192.0.2.1"));
         assert_eq!(on_link_route, Route { hops: vec![hop], source, mtu: None });
         assert_eq!(lookup(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);

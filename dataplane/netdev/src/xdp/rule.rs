@@ -32,7 +32,7 @@ pub const MAX_BLOCKS: usize = 1024;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rule {
     /// A destination MAC address, in any VLAN.
-    Station(MacAddr),
+    Mac(MacAddr),
     /// A port range on a local address.
     Ports {
         /// The destination address.
@@ -133,7 +133,7 @@ impl SpiPrefix {
 pub enum BadRules {
     /// A MAC rule has a multicast address, whose frames must also reach the host.
     #[error("{0} is a multicast address, not a unicast MAC address")]
-    GroupStation(MacAddr),
+    GroupMac(MacAddr),
     #[error("{0} has two ESP SPI prefixes; only one is allowed")]
     TwoPrefixes(IpAddr),
     #[error("the XDP rules need {count} {what}; the maximum is {most}")]
@@ -205,8 +205,8 @@ impl CompiledRules {
         let mut local_addrs = BTreeMap::<_, LocalAddress>::new();
         for rule in rules {
             match *rule {
-                Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
-                Rule::Station(MacAddr([a, b, c, d, e, f])) => {
+                Rule::Mac(mac) if mac.is_group() => return Err(BadRules::GroupMac(mac)),
+                Rule::Mac(MacAddr([a, b, c, d, e, f])) => {
                     compiled.macs.insert([a, b, c, d, e, f, 0, 0], DUMMY_VALUE);
                 }
                 Rule::Ports { address, transport, ports } => {
@@ -359,13 +359,13 @@ mod tests {
 
     #[test]
     fn invalid_and_excess_rules_are_rejected() {
-        let multicast_error = CompiledRules::new([&Rule::Station(MacAddr::BROADCAST)]).err();
-        assert_eq!(multicast_error, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
+        let multicast_error = CompiledRules::new([&Rule::Mac(MacAddr::BROADCAST)]).err();
+        assert_eq!(multicast_error, Some(BadRules::GroupMac(MacAddr::BROADCAST)));
         let esp =
             |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
         let conflict_error = CompiledRules::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
         assert_eq!(conflict_error, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
-        let mac_rules: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
+        let mac_rules: Vec<_> = (0..4097).map(|n| Rule::Mac(MacAddr::from_u64(n))).collect();
         let error = CompiledRules::new(&mac_rules).err().unwrap();
         assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });
         assert!(CompiledRules::new(&mac_rules[1..]).is_ok());

@@ -64,8 +64,7 @@ pub(crate) fn connect(
     NatConnection::when_ready(testbed, address, Vec::new(), heddle)
 }
 
-/// Builds heddle's configuration, with the service that `docker run -p` would create. It names an
-/// underlay and avoids port ranges, so that heddle's first release can be benchmarked with it too.
+/// Builds heddle's configuration, with the service that `docker run -p` would create.
 fn heddle_config(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut toml = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");

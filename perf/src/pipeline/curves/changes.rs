@@ -102,7 +102,7 @@ mod tests {
     fn adding_an_endpoint_leaves_the_old_tables_unchanged() {
         let old_tables = build_tables(257);
         let new_tables = with_endpoint_added(&old_tables, 300);
-        assert_eq!((old_tables.stations.len(), new_tables.stations.len()), (257, 258));
+        assert_eq!((old_tables.static_macs.len(), new_tables.static_macs.len()), (257, 258));
         let member_count = |tables: &Tables| tables.segment(SEGMENT).unwrap().members.len();
         assert_eq!((member_count(&old_tables), member_count(&new_tables)), (257, 258));
     }

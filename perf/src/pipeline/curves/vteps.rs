@@ -66,7 +66,7 @@ pub(super) fn measure_point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let lookup_ns = time_per_endpoint(remote_count, lookups, |endpoint| {
         let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
         black_box(tables.peers.find(peer_address(peer_of(endpoint, peers)).into()));
-        black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
+        black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.static_macs.find(key)));
         black_box(tables.neighbors.find(neighbor));
     })?;
     let mut endpoint = 0;
@@ -105,7 +105,7 @@ fn with_endpoint_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
 }
 
 fn size_in_bytes(tables: &Tables) -> usize {
-    (StaticFdb::BUCKET << tables.stations.bits())
+    (StaticFdb::BUCKET << tables.static_macs.bits())
         + (Neighbors::BUCKET << tables.neighbors.bits())
         + (Peers::BUCKET << tables.peers.bits())
 }
@@ -131,9 +131,10 @@ mod tests {
         let old_tables = build_tables(67);
         let new_tables = with_endpoint_moved(&old_tables, 257, 67);
         let key = Key::new(SEGMENT, mac(257)).unwrap();
-        assert_eq!(old_tables.stations.find(key), Some(peer_port(56)));
-        assert_eq!(new_tables.stations.find(key), Some(peer_port(57)));
-        let sizes = [new_tables.stations.len(), new_tables.neighbors.len(), new_tables.peers.len()];
+        assert_eq!(old_tables.static_macs.find(key), Some(peer_port(56)));
+        assert_eq!(new_tables.static_macs.find(key), Some(peer_port(57)));
+        let sizes =
+            [new_tables.static_macs.len(), new_tables.neighbors.len(), new_tables.peers.len()];
         assert_eq!(sizes, [3350, 3350, 67]);
     }
 

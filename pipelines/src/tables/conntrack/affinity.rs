@@ -13,27 +13,27 @@ impl Table {
     /// The backend of the client's last connection to this service, unless the affinity has
     /// expired.
     pub fn last(&self, lookup: &Lookup, now: Tick) -> Option<Socket> {
-        let Target::ToService(service) = lookup.way else { return None };
+        let Target::ToService(service) = lookup.direction else { return None };
         let entry = self.find(&affinity_key(lookup, service), now)?;
         Some(entry.connection.backend)
     }
 
     /// Restarts the timeout of a client's affinity, unless that has expired.
     pub(crate) fn prolong_affinity(&self, lookup: &Lookup, now: Tick) {
-        if let Target::ToService(service) = lookup.way {
+        if let Target::ToService(service) = lookup.direction {
             self.find(&affinity_key(lookup, service), now)
-                .inspect(|it| it.update(Event::Spoken, now));
+                .inspect(|it| it.update(Event::ClientData, now));
         }
     }
 
     /// Records the backend of a client's new connection, with the affinity timeout `idle`.
     pub fn remember(&self, connection: &Connection, idle: IdleTimeout, now: Tick) {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
-        let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let lookup = Lookup { segment, protocol, client, direction: Target::ToService(service) };
         let lookup = affinity_key(&lookup, service);
         if let Some(entry) = self.find(&lookup, now) {
             if entry.connection.backend == backend {
-                return entry.update(Event::Spoken, now);
+                return entry.update(Event::ClientData, now);
             }
             entry.end();
         }

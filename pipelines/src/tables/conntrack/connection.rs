@@ -30,8 +30,7 @@ pub struct Connection {
     /// The address and port of the end that accepted the connection, after DNAT.
     pub backend: Socket,
     /// The backend's MAC address.
-    #[doc(alias = "mac")]
-    pub station: MacAddr,
+    pub mac: MacAddr,
     /// The timeout once it is established.
     pub idle: IdleTimeout,
 }
@@ -56,8 +55,7 @@ pub struct Lookup {
     /// The client's address and port.
     pub client: Socket,
     /// The packet's direction, with the server's address and port.
-    #[doc(alias = "direction")]
-    pub way: Target,
+    pub direction: Target,
 }
 
 impl Connection {
@@ -68,13 +66,13 @@ impl Connection {
 
     pub(crate) const fn request(&self) -> Lookup {
         let Self { segment, protocol, client, service, .. } = *self;
-        Lookup { segment, protocol, client, way: Target::ToService(service) }
+        Lookup { segment, protocol, client, direction: Target::ToService(service) }
     }
 
     pub(super) const fn reply_key(&self) -> Lookup {
         let Self { segment, protocol, client, source, backend, .. } = *self;
         let client = Socket { port: source, ..client };
-        Lookup { segment, protocol, client, way: Target::FromBackend(backend) }
+        Lookup { segment, protocol, client, direction: Target::FromBackend(backend) }
     }
 
     /// Decodes a connection from its cache line. `source` computes the translated source port from
@@ -97,7 +95,7 @@ impl Connection {
             source: source(client_port, ATTRIBUTE_REMAPPED.read_u8(attributes)),
             service: Socket { address: service, port: PORTS_SERVICE.read_u16(ports) },
             backend: Socket { address: backend, port: PORTS_BACKEND.read_u16(ports) },
-            station: MacAddr::from_u64(ATTRIBUTE_MAC.read(attributes)),
+            mac: MacAddr::from_u64(ATTRIBUTE_MAC.read(attributes)),
             idle: IdleTimeout::from_bits(ATTRIBUTE_IDLE.read_u8(attributes)),
         }
     }
@@ -130,7 +128,7 @@ impl Connection {
         ATTRIBUTE_PROTOCOL.place(self.protocol.into())
             | ATTRIBUTE_IDLE.place(self.idle.to_bits().into())
             | ATTRIBUTE_REMAPPED.place((self.source != self.client.port).into())
-            | ATTRIBUTE_MAC.place(self.station.to_u64())
+            | ATTRIBUTE_MAC.place(self.mac.to_u64())
     }
 }
 
@@ -138,7 +136,7 @@ impl Lookup {
     #[inline(always)]
     pub(super) fn matches(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, client, source, service, backend, .. } = *connection;
-        let (port, socket, stored_socket) = match self.way {
+        let (port, socket, stored_socket) = match self.direction {
             Target::ToService(socket) => (client.port, socket, service),
             Target::FromBackend(socket) => (source, socket, backend),
         };

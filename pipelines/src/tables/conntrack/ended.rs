@@ -132,7 +132,7 @@ impl Table {
                     // A reset probe from the backend's host looks like a retransmitted SYN-ACK, so
                     // these phases count as established too.
                     let has_seen_reset_probe =
-                        matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
+                        matches!(old.phase(), Phase::SynAckRepeated | Phase::FinSynAckRepeated);
                     if needs_abort
                         && (old.is_established() || has_seen_reset_probe)
                         && connection.protocol == protocol::TCP

@@ -38,7 +38,7 @@ impl Key {
 
     #[inline(always)]
     pub(super) fn hash(&self, kind: Kind, lookup: &Lookup) -> Hash {
-        let Lookup { mut segment, protocol, client, way: target } = *lookup;
+        let Lookup { mut segment, protocol, client, direction: target } = *lookup;
         let (is_reply, mut server) = match target {
             Target::ToService(service) => (false, service),
             Target::FromBackend(backend) => (true, backend),

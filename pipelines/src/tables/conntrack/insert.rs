@@ -89,7 +89,7 @@ impl Table {
     /// Inserts a connection that is already established, unless it is known or there is no room.
     pub(crate) fn insert_established(&self, connection: &Connection, now: Tick) {
         let Inserted::New(_) = self.insert(connection, now) else { return };
-        for event in [super::Event::Answered, super::Event::Spoken] {
+        for event in [super::Event::ServerData, super::Event::ClientData] {
             if let Some(entry) = self.find(&connection.request(), now) {
                 entry.update(event, now);
             }

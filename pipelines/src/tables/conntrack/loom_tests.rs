@@ -22,7 +22,7 @@ fn connection(client: u16, backend: u16) -> Connection {
         source: client,
         service: socket(80),
         backend: socket(backend),
-        station: MacAddr([2, 0, 0, 0, 0, 1]),
+        mac: MacAddr([2, 0, 0, 0, 0, 1]),
         idle: IdleTimeout::UDP,
     }
 }

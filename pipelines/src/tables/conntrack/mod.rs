@@ -162,7 +162,7 @@ impl Found<'_> {
     /// Changes the entry's MAC address.
     #[inline(always)]
     pub fn set_mac(&self, mac: MacAddr) {
-        if mac != self.connection.station {
+        if mac != self.connection.mac {
             self.store_mac(mac);
         }
     }
@@ -172,7 +172,7 @@ impl Found<'_> {
     fn store_mac(&self, mac: MacAddr) {
         let mac_word = &self.line.0[ATTRIBUTES_WORD];
         let old = mac_word.load(Ordering::Relaxed);
-        if ATTRIBUTE_MAC.read(old) == self.connection.station.to_u64() && !probe::is_inspecting() {
+        if ATTRIBUTE_MAC.read(old) == self.connection.mac.to_u64() && !probe::is_inspecting() {
             let new = old & !ATTRIBUTE_MAC.mask() | ATTRIBUTE_MAC.place(mac.to_u64());
             let _ = mac_word.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed);
         }
@@ -268,7 +268,7 @@ impl Table {
     #[inline(always)]
     pub fn find(&self, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
         let hash = self.key.hash(Kind::Dnat, lookup);
-        match lookup.way {
+        match lookup.direction {
             Target::ToService(_) => self.search(hash, now, |connection| lookup.matches(connection)),
             Target::FromBackend(_) => {
                 self.search_index(hash, now, |connection| lookup.matches(connection))

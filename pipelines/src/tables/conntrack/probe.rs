@@ -74,7 +74,7 @@ pub(crate) fn is_forecasting() -> bool {
 pub(super) fn record_phase(state: State, event: Event) {
     let phase = state.phase();
     IS_FIRST_SYN_ACK
-        .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::Accepted));
+        .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::SynAck));
     let is_established = phase == Phase::Open && state.eviction_rank().is_none();
     SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || !is_established);
 }

@@ -30,7 +30,7 @@ impl Entry {
     /// Decodes a connection's return path; `None` if it has none.
     #[inline]
     pub(crate) fn of(connection: &Connection) -> Option<Self> {
-        match connection.station.to_u64() {
+        match connection.mac.to_u64() {
             LOCAL_PSEUDO_MAC => Some(Self::Local),
             GATEWAY_PSEUDO_MAC => Some(Self::Gateway),
             mac if mac & !HOST_ALIAS_MASK == PEER_MAC_PREFIX => {

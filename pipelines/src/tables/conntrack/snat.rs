@@ -74,21 +74,12 @@ impl SnatLookup {
     ) -> Connection {
         let Self { segment, protocol, own: backend, remote: client } = *self;
         let service = Socket { address, port: 0 };
-        Connection {
-            segment,
-            protocol,
-            client,
-            source: client.port,
-            service,
-            backend,
-            station: mac,
-            idle,
-        }
+        Connection { segment, protocol, client, source: client.port, service, backend, mac, idle }
     }
 
     const fn outbound_key(&self) -> Lookup {
         let Self { segment, protocol, own: endpoint, remote } = *self;
-        Lookup { segment, protocol, client: remote, way: Target::FromBackend(endpoint) }
+        Lookup { segment, protocol, client: remote, direction: Target::FromBackend(endpoint) }
     }
 }
 
@@ -241,6 +232,6 @@ const fn inbound_key(protocol: u8, remote: Socket, translated: Socket) -> Lookup
         segment: SegmentId::NONE,
         protocol,
         client: remote,
-        way: Target::ToService(translated),
+        direction: Target::ToService(translated),
     }
 }

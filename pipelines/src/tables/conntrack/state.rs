@@ -22,38 +22,33 @@ pub enum Phase {
     Opening = 2,
     /// The backend has sent a SYN-ACK, and the handshake is not complete. Connections of a SYN
     /// flood stay in this phase.
-    Answered = 3,
+    SynAckSent = 3,
     /// The connection is established.
     Open = 4,
     /// The client has sent a FIN (RFC 9293, 3.6), and the backend has not.
-    #[doc(alias = "ClientFin")]
-    ClientDone = 5,
+    ClientFin = 5,
     /// The backend has sent a FIN, and the client has not.
-    #[doc(alias = "BackendFin")]
-    BackendDone = 6,
+    BackendFin = 6,
     /// Both ends have sent a FIN, or the connection was reset before it was established.
     Closing = 7,
     /// The client has reset an established connection. Another packet from the client shows that
     /// the RST was forged, and reopens it.
-    #[doc(alias = "ClientReset")]
-    ClientGone = 8,
+    ClientReset = 8,
     /// The backend has reset an established connection. Another packet from the backend shows that
     /// the RST was forged, and reopens it.
-    #[doc(alias = "BackendReset")]
-    BackendGone = 9,
+    BackendReset = 9,
     /// The backend has retransmitted its SYN-ACK, so the client's ACK was lost or forged. The
     /// client's next packet establishes the connection.
-    #[doc(alias = "SynAckRetransmitted")]
-    Doubted = 10,
+    SynAckRepeated = 10,
     /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have
     /// completed.
-    DoneDoubted = 11,
+    FinSynAckRepeated = 11,
 }
 
 impl Phase {
     /// Whether the connection is closed or reset.
     pub const fn is_closed(self) -> bool {
-        matches!(self, Self::Closing | Self::ClientGone | Self::BackendGone)
+        matches!(self, Self::Closing | Self::ClientReset | Self::BackendReset)
     }
 }
 
@@ -61,22 +56,17 @@ impl Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A SYN from the client.
-    #[doc(alias = "Syn")]
-    Asked,
+    Syn,
     /// A client's packet without SYN, FIN or RST. A SYN-ACK from the client also counts as this.
-    #[doc(alias = "ClientData")]
-    Spoken,
+    ClientData,
     /// A SYN-ACK from the backend, possibly a retransmission.
-    #[doc(alias = "SynAck")]
-    Accepted,
+    SynAck,
     /// A backend's packet without SYN, FIN or RST.
-    Answered,
+    ServerData,
     /// A FIN from the client.
-    #[doc(alias = "ClientFin")]
-    ClientDone,
+    ClientFin,
     /// A FIN from the backend.
-    #[doc(alias = "BackendFin")]
-    BackendDone,
+    BackendFin,
     /// A RST from the client, possibly forged.
     ClientReset,
     /// A RST from the backend, possibly forged.
@@ -90,12 +80,12 @@ impl Event {
         match (flags & (tcp::SYN | tcp::RST | tcp::FIN), from_client) {
             (rst, true) if rst & tcp::RST != 0 => Self::ClientReset,
             (rst, false) if rst & tcp::RST != 0 => Self::BackendReset,
-            (fin, true) if fin & tcp::FIN != 0 => Self::ClientDone,
-            (fin, false) if fin & tcp::FIN != 0 => Self::BackendDone,
-            (syn, true) if syn & tcp::SYN != 0 && flags & tcp::ACK == 0 => Self::Asked,
-            (syn, false) if syn & tcp::SYN != 0 => Self::Accepted,
-            (_, true) => Self::Spoken,
-            (_, false) => Self::Answered,
+            (fin, true) if fin & tcp::FIN != 0 => Self::ClientFin,
+            (fin, false) if fin & tcp::FIN != 0 => Self::BackendFin,
+            (syn, true) if syn & tcp::SYN != 0 && flags & tcp::ACK == 0 => Self::Syn,
+            (syn, false) if syn & tcp::SYN != 0 => Self::SynAck,
+            (_, true) => Self::ClientData,
+            (_, false) => Self::ServerData,
         }
     }
 }
@@ -121,15 +111,15 @@ impl State {
             0 => Phase::Vacant,
             1 => Phase::Filling,
             2 => Phase::Opening,
-            3 => Phase::Answered,
+            3 => Phase::SynAckSent,
             4 | FIRST_REPLY_PHASE => Phase::Open,
-            5 => Phase::ClientDone,
-            6 => Phase::BackendDone,
+            5 => Phase::ClientFin,
+            6 => Phase::BackendFin,
             7 => Phase::Closing,
-            8 => Phase::ClientGone,
-            9 => Phase::BackendGone,
-            11 => Phase::DoneDoubted,
-            _ => Phase::Doubted,
+            8 => Phase::ClientReset,
+            9 => Phase::BackendReset,
+            11 => Phase::FinSynAckRepeated,
+            _ => Phase::SynAckRepeated,
         }
     }
 
@@ -167,7 +157,10 @@ impl State {
     pub(super) const fn eviction_rank(self) -> Option<u8> {
         match self.phase() {
             phase if phase.is_closed() => Some(0),
-            Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => Some(1),
+            Phase::Opening
+            | Phase::SynAckSent
+            | Phase::SynAckRepeated
+            | Phase::FinSynAckRepeated => Some(1),
             // As in Linux, a single exchange does not protect a flow, since a flood causes those.
             _ if STATE_PHASE.read(self.0) == FIRST_REPLY_PHASE => Some(2),
             _ => None,
@@ -202,7 +195,7 @@ impl State {
     /// Whether the handshake has completed and at least one direction is still open. The entry may
     /// have expired.
     pub(super) const fn is_established(self) -> bool {
-        matches!(self.phase(), Phase::Open | Phase::ClientDone | Phase::BackendDone)
+        matches!(self.phase(), Phase::Open | Phase::ClientFin | Phase::BackendFin)
     }
 
     /// The state while a worker writes the slot's next version.
@@ -226,7 +219,7 @@ impl State {
     /// Whether a packet leaves the state unchanged, as most do.
     #[inline(always)]
     pub(super) fn is_unchanged_by(self, event: Event, connection: &Connection, now: Tick) -> bool {
-        matches!(event, Event::Spoken | Event::Answered)
+        matches!(event, Event::ClientData | Event::ServerData)
             && STATE_PHASE.read(self.0) == Phase::Open as u64
             && now.age(self.expiry()) >= connection.idle.seconds()
     }
@@ -242,31 +235,33 @@ impl State {
     pub(super) fn after_event(self, event: Event, connection: &Connection, now: Tick) -> Self {
         let phase = match (self.phase(), event) {
             (
-                Phase::Opening | Phase::Answered | Phase::Closing,
+                Phase::Opening | Phase::SynAckSent | Phase::Closing,
                 Event::ClientReset | Event::BackendReset,
             ) => Phase::Closing,
-            (_, Event::ClientReset) => Phase::ClientGone,
-            (_, Event::BackendReset) => Phase::BackendGone,
-            (Phase::ClientGone, Event::Spoken) | (Phase::BackendGone, Event::Answered) => {
+            (_, Event::ClientReset) => Phase::ClientReset,
+            (_, Event::BackendReset) => Phase::BackendReset,
+            (Phase::ClientReset, Event::ClientData) | (Phase::BackendReset, Event::ServerData) => {
                 Phase::Open
             }
-            (closed, Event::Asked) if closed.is_closed() => Phase::Opening,
+            (closed, Event::Syn) if closed.is_closed() => Phase::Opening,
             (closed, _) if closed.is_closed() => closed,
-            (Phase::Opening | Phase::Answered, Event::Accepted) => Phase::Answered,
-            (Phase::ClientDone | Phase::DoneDoubted, Event::Accepted) => Phase::DoneDoubted,
-            (_, Event::Accepted) => Phase::Doubted,
-            (Phase::DoneDoubted, Event::Spoken) => Phase::ClientDone,
-            (Phase::BackendDone, Event::ClientDone)
-            | (Phase::ClientDone | Phase::DoneDoubted, Event::BackendDone) => Phase::Closing,
-            // An unanswered connection must not get the long timeout of a half-closed one.
-            (Phase::Opening, Event::ClientDone) => Phase::Closing,
-            (_, Event::ClientDone) => Phase::ClientDone,
-            (_, Event::BackendDone) => Phase::BackendDone,
-            (Phase::Opening, Event::Answered) if connection.protocol == protocol::TCP => {
-                Phase::Answered
+            (Phase::Opening | Phase::SynAckSent, Event::SynAck) => Phase::SynAckSent,
+            (Phase::ClientFin | Phase::FinSynAckRepeated, Event::SynAck) => {
+                Phase::FinSynAckRepeated
             }
-            (Phase::Opening, Event::Answered)
-            | (Phase::Answered | Phase::Doubted, Event::Spoken) => Phase::Open,
+            (_, Event::SynAck) => Phase::SynAckRepeated,
+            (Phase::FinSynAckRepeated, Event::ClientData) => Phase::ClientFin,
+            (Phase::BackendFin, Event::ClientFin)
+            | (Phase::ClientFin | Phase::FinSynAckRepeated, Event::BackendFin) => Phase::Closing,
+            // An unanswered connection must not get the long timeout of a half-closed one.
+            (Phase::Opening, Event::ClientFin) => Phase::Closing,
+            (_, Event::ClientFin) => Phase::ClientFin,
+            (_, Event::BackendFin) => Phase::BackendFin,
+            (Phase::Opening, Event::ServerData) if connection.protocol == protocol::TCP => {
+                Phase::SynAckSent
+            }
+            (Phase::Opening, Event::ServerData)
+            | (Phase::SynAckSent | Phase::SynAckRepeated, Event::ClientData) => Phase::Open,
             (phase, _) => phase,
         };
         if (self.phase(), phase) == (Phase::Opening, Phase::Open)
@@ -312,7 +307,7 @@ const fn starts_with_short_timeout(connection: &Connection) -> bool {
 #[inline(always)]
 pub(super) const fn timeout_seconds(phase: Phase, connection: &Connection) -> u32 {
     match phase {
-        Phase::Open | Phase::ClientDone | Phase::BackendDone => connection.idle.seconds(),
+        Phase::Open | Phase::ClientFin | Phase::BackendFin => connection.idle.seconds(),
         _ if connection.protocol == protocol::TCP => 60,
         _ if starts_with_short_timeout(connection) => SINGLE_EXCHANGE_TIMEOUT_SECONDS,
         _ => connection.idle.seconds(),

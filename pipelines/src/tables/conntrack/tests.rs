@@ -31,7 +31,7 @@ fn connection(client: Socket, service: u8, backend: u8) -> Connection {
         source: client.port,
         service: socket(service, 80),
         backend: socket(backend, 8080),
-        station: MacAddr([2, 0, 0, 0, 0, backend]),
+        mac: MacAddr([2, 0, 0, 0, 0, backend]),
         idle: IdleTimeout::TCP,
     }
 }
@@ -72,13 +72,13 @@ fn insert_unchanged(table: &Table, connection: Connection, now: Tick) {
 }
 
 /// The packets after a SYN that establish a connection.
-const HANDSHAKE: &[Event] = &[Answered, Spoken];
+const HANDSHAKE: &[Event] = &[ServerData, ClientData];
 
 /// Applies TCP events to a connection, looking each one up in the direction of its sender.
 #[track_caller]
 fn apply_events(table: &Table, connection: &Connection, events: &[Event], now: Tick) {
     for event in events {
-        let is_reply = matches!(event, Accepted | Answered | BackendDone | BackendReset);
+        let is_reply = matches!(event, SynAck | ServerData | BackendFin | BackendReset);
         let lookup = if is_reply { connection.reply_key() } else { connection.request() };
         table.find(&lookup, now).unwrap().update(*event, now);
     }
@@ -184,7 +184,7 @@ fn established_connections_survive_a_syn_flood() {
     let established: Vec<_> = (0..8).map(|port| connection(socket(5, port), 1, 2)).collect();
     assert_eq!(count_refusals(&table, established.clone(), HANDSHAKE, Tick(9)), 0);
     let flood = (100..20_000).map(|port| connection(socket(6, port), 1, 2));
-    let refusals = count_refusals(&table, flood, &[Answered], Tick(10));
+    let refusals = count_refusals(&table, flood, &[ServerData], Tick(10));
     assert!(refusals < 10_000, "{refusals}");
     assert!(established.iter().all(|entry| find(&table, entry, Tick(10)) == Some(*entry)));
 }
@@ -198,9 +198,9 @@ fn established_tcp_entry_expires_after_two_hours_and_a_closed_one_after_a_minute
     apply_events(&table, &connection, HANDSHAKE, Tick(100));
     assert!(find(&table, &connection, Tick(100 + 8_192)).is_some());
     // A half-closed connection keeps the long timeout, since one end still sends.
-    apply_events(&table, &connection, &[ClientDone], Tick(7_000));
+    apply_events(&table, &connection, &[ClientFin], Tick(7_000));
     assert!(find(&table, &connection, Tick(14_000)).is_some());
-    apply_events(&table, &connection, &[BackendDone], Tick(14_000));
+    apply_events(&table, &connection, &[BackendFin], Tick(14_000));
     assert!(find(&table, &connection, Tick(14_060)).is_some());
     assert_eq!(find(&table, &connection, Tick(14_070)), None);
 }
@@ -209,7 +209,7 @@ fn established_tcp_entry_expires_after_two_hours_and_a_closed_one_after_a_minute
 fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
     // Each case has a RST, later data from the RST's sender, and data from the other end.
     for [reset, data, late_data] in
-        [[ClientReset, Spoken, Answered], [BackendReset, Answered, Spoken]]
+        [[ClientReset, ClientData, ServerData], [BackendReset, ServerData, ClientData]]
     {
         let (table, connection) = (table_with(sample_conn()), sample_conn());
         apply_events(&table, &connection, HANDSHAKE, Tick(0));
@@ -221,7 +221,7 @@ fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
     }
     // A client's packets alone do not establish a connection.
     let table = table_with(sample_conn());
-    apply_events(&table, &sample_conn(), &[ClientReset, Spoken, Spoken], Tick(0));
+    apply_events(&table, &sample_conn(), &[ClientReset, ClientData, ClientData], Tick(0));
     assert!(table.find(&sample_conn().request(), Tick(0)).unwrap().phase().is_closed());
 }
 
@@ -257,7 +257,7 @@ fn active_flow_never_expires_and_most_packets_do_not_rewrite_its_expiry() {
     for second in 0..1_000 {
         let found = table.find(&request, Tick(second)).unwrap();
         stores += u32::from(state.replace(found.state) != Some(found.state));
-        found.update(Spoken, Tick(second));
+        found.update(ClientData, Tick(second));
     }
     assert!(stores < 300, "{stores}");
     assert!(table.find(&request, Tick(1_100)).is_none());
@@ -307,9 +307,12 @@ fn one_client_port_can_connect_to_a_hundred_thousand_destinations() {
 /// The kernel's defaults are 30 s, and 120 s once a flow is more than one exchange.
 #[test]
 fn udp_timeouts_are_no_shorter_than_the_kernels() {
-    for (events, seconds) in
-        [(&[][..], 30), (&[Answered], 30), (&[Answered, Spoken], 120), (&[Answered, Answered], 120)]
-    {
+    for (events, seconds) in [
+        (&[][..], 30),
+        (&[ServerData], 30),
+        (&[ServerData, ClientData], 120),
+        (&[ServerData, ServerData], 120),
+    ] {
         let (table, connection) = (table_with(as_udp(sample_conn())), as_udp(sample_conn()));
         apply_events(&table, &connection, events, Tick(0));
         assert!(find(&table, &connection, Tick(seconds)).is_some(), "{events:?}");
@@ -321,11 +324,11 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
 fn offload_probe_neither_creates_nor_removes_conntrack_entries() {
     let (table, existing) = (table_with(sample_conn()), sample_conn());
     let find_existing = || table.find(&existing.request(), Tick(0)).unwrap();
-    for (mode, phase) in [(Mode::Inspect, Phase::Opening), (Mode::Replay, Phase::Answered)] {
+    for (mode, phase) in [(Mode::Inspect, Phase::Opening), (Mode::Replay, Phase::SynAckSent)] {
         probe::with_mode(mode, || {
             assert_eq!(table.insert(&connection(socket(6, 1000), 1, 2), Tick(0)), Inserted::Full);
             assert!(!find_existing().end());
-            find_existing().update(Accepted, Tick(0));
+            find_existing().update(SynAck, Tick(0));
         });
         assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(existing, phase)]);
     }

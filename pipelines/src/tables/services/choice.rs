@@ -44,7 +44,7 @@ impl Service {
         let (before, rest) =
             self.backends.split_at(first_index.checked_rem(self.backends.len()).unwrap_or(0));
         let backends = rest.iter().chain(before);
-        backends.filter(move |backend| backend.weight > 0 || Some(backend.station) == remote_choice)
+        backends.filter(move |backend| backend.weight > 0 || Some(backend.mac) == remote_choice)
     }
 
     /// Whether the choice of a backend depends on no count of connections.

@@ -40,7 +40,7 @@ impl Service {
             (service.settings, ports, service.routes_directly(), service.backends.is_empty())
         };
         let other = other.filter(|other| frontend_config(other) == frontend_config(self));
-        let socket_and_mac = |backend: &Backend| (backend.socket, backend.station);
+        let socket_and_mac = |backend: &Backend| (backend.socket, backend.mac);
         let mut kept_backends: Vec<_> =
             other.iter().flat_map(|other| &other.backends).map(socket_and_mac).collect();
         kept_backends.sort_unstable();

@@ -57,7 +57,7 @@ mod tests {
             skipped in 0..50,
         ) {
             let socket = Socket { address: Address::v4([10, 0, 9, 1]), port: 80 };
-            let backend = |&weight| Backend { socket, station: MacAddr::default(), weight };
+            let backend = |&weight| Backend { socket, mac: MacAddr::default(), weight };
             let schedule = RoundRobin::new(&Vec::from_iter(weights.iter().map(backend)));
             (0..skipped).for_each(|_| _ = schedule.next());
             let mut counts = vec![0; weights.len()];

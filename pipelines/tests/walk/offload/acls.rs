@@ -136,7 +136,7 @@ fn new_rules_and_quotas_apply_to_the_next_packet() {
         |tables| set_acl(tables, 0, &[DENY]),
         |tables| set_acl(tables, 1, &[DENY]),
         |tables| *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(Rules::new(vec![DENY]))),
-        |tables| tables.talkative = Arc::new(vec![PortId(0)]),
+        |tables| tables.ports_over_limit = Arc::new(vec![PortId(0)]),
     ];
     let mut offloaded = with_flows(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
     let initial_tables = offloaded.bench.tables();
@@ -283,10 +283,12 @@ pub(crate) fn set_logged_acl(
     rule: Rule,
     queue: &Arc<EventQueue>,
 ) {
-    let mut binding = Binding::default();
-    binding.mode = mode;
-    binding.owner = Some(port.into());
-    binding.log = Some(Arc::new(LogWriter::new(port.into(), Arc::clone(queue))));
+    let binding = Binding {
+        mode,
+        owner: Some(port.into()),
+        log: Some(Arc::new(LogWriter::new(port.into(), Arc::clone(queue)))),
+        ..Binding::default()
+    };
     set_rules(tables, port, Rules::new(vec![rule]).bind(Vec::new(), binding));
 }
 

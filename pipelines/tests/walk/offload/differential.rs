@@ -95,7 +95,9 @@ impl Change {
             Self::OnlyOutbound { port } => set_acl(tables, port, &[OUTBOUND_ONLY]),
             Self::Mark { port, dscp } => set_dscp(tables, port, dscp),
             Self::Mtu { port, bytes } => tables.set_mtu(port.into(), bytes),
-            Self::Isolate => (0..2).for_each(|port| tables.port_mut(port).bars = Bars::ISOLATED),
+            Self::Isolate => {
+                (0..2).for_each(|port| tables.port_mut(port).isolation = Isolation::ISOLATED)
+            }
             Self::NewAddress { port } => {
                 tables.set_identity(port, mac(port), &[address(port, true)])
             }

@@ -21,10 +21,12 @@ struct Client {
 impl Client {
     /// A switch whose endpoint 0 has these rules. Each but the last has its index as its domain.
     fn bench(&self, rules: &[Rule]) -> Bench {
-        let mut binding = Binding::default();
-        binding.owner = Some(1);
-        binding.resolved = Some(Arc::clone(&self.resolved));
-        binding.log = Some(Arc::new(LogWriter::new(1, Arc::clone(&self.queue))));
+        let binding = Binding {
+            owner: Some(1),
+            resolved: Some(Arc::clone(&self.resolved)),
+            log: Some(Arc::new(LogWriter::new(1, Arc::clone(&self.queue)))),
+            ..Binding::default()
+        };
         let domains = (0..).take(rules.len() - 1);
         let conditions = domains.map(|domain| vec![Condition::Domain(domain)]).collect();
         let rules = Rules::new(rules.to_vec()).bind(conditions, binding);

@@ -33,7 +33,7 @@ fn half_open_connection_stops_being_offloaded_after_three_idle_seconds() {
     stay_idle(&mut offloaded, 3);
     assert_eq!(offloaded.flows(), 2);
     stay_idle(&mut offloaded, 1);
-    assert_eq!((offloaded.flows(), offloaded.bench.phases()), (0, vec![Phase::Answered]));
+    assert_eq!((offloaded.flows(), offloaded.bench.phases()), (0, vec![Phase::SynAckSent]));
 }
 
 #[test]

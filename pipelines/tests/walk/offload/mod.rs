@@ -15,8 +15,6 @@ mod services;
 mod small_table;
 mod tunnels;
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use dataplane::flows::SLOTS;
 
 use crate::prelude::*;
@@ -82,7 +80,7 @@ fn offloaded_packets_do_not_reopen_a_reset_connection() {
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
     offloaded.sweep_after(SWEEP_INTERVAL);
-    assert_eq!(offloaded.bench.phases(), [Phase::ClientGone]);
+    assert_eq!(offloaded.bench.phases(), [Phase::ClientReset]);
 }
 
 #[test]
@@ -93,7 +91,7 @@ fn forged_rst_and_repeated_syn_ack_have_the_same_effect_with_offload() {
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.bench.phases(), [Phase::Open]);
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
-    assert_eq!(offloaded.bench.phases(), [Phase::Doubted]);
+    assert_eq!(offloaded.bench.phases(), [Phase::SynAckRepeated]);
 }
 
 #[test]
@@ -126,7 +124,7 @@ fn table_change_does_not_establish_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     offloaded.revalidate();
-    assert_eq!(offloaded.bench.phases(), [Phase::Answered]);
+    assert_eq!(offloaded.bench.phases(), [Phase::SynAckSent]);
 }
 
 #[test]
@@ -142,20 +140,6 @@ fn offloaded_packets_refresh_the_idle_timeout() {
     }
     offloaded.sweep_after(Duration::from_secs(40));
     assert_eq!((offloaded.flows(), offloaded.bench.phases().len()), (0, 0));
-}
-
-#[test]
-fn offloaded_connection_keeps_its_backend_after_an_upgrade() {
-    netdev::require_root!();
-    let old_process = with_connection();
-    old_process.flow_entries().for_each(|entry| entry.metadata().flags.store(0, Relaxed));
-    let translated = old_process.run_tc(0, &request(ACK)).unwrap();
-    // New connections now go to the other backend.
-    let mut new_process =
-        Offloaded::with_programs(with_backends(&[(1, 0), (2, 1)]), old_process.programs);
-    assert_eq!(new_process.bench.phases(), [Phase::Open]);
-    assert_eq!(new_process.run_tc(0, &request(ACK)).as_ref(), Some(&translated));
-    assert_eq!(new_process.bench.send(0, &request(ACK)).only(1), translated);
 }
 
 #[test]

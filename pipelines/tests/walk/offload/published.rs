@@ -111,7 +111,8 @@ fn the_kernel_opens_the_connections_of_any_number_of_clients_without_further_flo
 fn only_a_client_over_its_limit_is_left_to_the_workers() {
     netdev::require_root!();
     let mut offloaded = with_published_flows();
-    offloaded.change(|tables| tables.crowding = Arc::new(vec![neighbor(client_address(67))]));
+    offloaded
+        .change(|tables| tables.clients_over_limit = Arc::new(vec![neighbor(client_address(67))]));
     assert!(!offloaded.send(KERNEL, &syn_from(67)));
     open_connections(&mut offloaded, 1_000);
     assert!(offloaded.send(KERNEL, &syn_from(66)) && offloaded.send(KERNEL, &syn_from(68)));
@@ -253,7 +254,7 @@ impl Change {
             Self::Weights(weights) => set_service(tables, weights, false),
             Self::Masquerade => set_service(tables, [1, 1], true),
             Self::DenyRequests => set_acl(tables, 0, &[OUTBOUND_ONLY]),
-            Self::OverLimit => tables.crowding = Arc::new(vec![neighbor(ip(CLIENTS[0]))]),
+            Self::OverLimit => tables.clients_over_limit = Arc::new(vec![neighbor(ip(CLIENTS[0]))]),
             Self::Mtu => tables.set_mtu(0, 1300),
         }
     }
@@ -273,7 +274,7 @@ fn reply_to(port: u16, request: &[u8], flags: u8) -> (u16, Vec<u8>) {
 fn bench() -> Bench {
     Bench::with(add_routing).and(overlay_over_v4).and(|tables| {
         let row = tables.port_mut(KERNEL);
-        (row.identity, row.bars) = (None, Bars::HOST_PORT);
+        (row.identity, row.isolation) = (None, Isolation::HOST_PORT);
         tables.add_mac(SECURED, GATEWAY, PortId(KERNEL));
         let (link, local) = (Arc::make_mut(&mut tables.host), ip(VTEP).into());
         let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into())).on_link();
@@ -281,7 +282,7 @@ fn bench() -> Bench {
         link.entries = vec![HostEntry { target: Frontend::target(0, true, local), address: local }];
         let entrances = vec![(FRONTEND, SECURED)];
         let published =
-            Published { underlay: UNDERLAY, station: mac(8), addresses: vec![local], entrances };
+            Published { underlay: UNDERLAY, mac: mac(8), addresses: vec![local], entrances };
         tables.published = Some(Arc::new(published));
         let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), VIP.0]);
         tables.segment_mut(SECURED).gateway = Some(Arc::new(gateway));

@@ -20,7 +20,9 @@ type Change = (&'static str, fn(&mut Tables, u8));
 
 const TABLE_CHANGES: &[Change] = &[
     ("MTU", |tables, host| tables.set_mtu(port_of(host).0, 1300)),
-    ("isolation", |tables, host| tables.port_mut((host % 2).into()).bars = Bars::ISOLATED),
+    ("isolation", |tables, host| {
+        tables.port_mut((host % 2).into()).isolation = Isolation::ISOLATED
+    }),
     ("port removed", |tables, host| *tables.port_mut(port_of(host).0) = Port::default()),
     ("ACL", |tables, host| set_acl(tables, host % 2, &[ANY])),
     ("network ACL", |tables, _| {
@@ -28,9 +30,9 @@ const TABLE_CHANGES: &[Change] = &[
         *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(rules));
     }),
     ("policy", |tables, host| tables.port_mut((host % 2).into()).policy = Some(Arc::default())),
-    ("MAC removed", |tables, host| _ = tables.stations.remove(fdb_key(mac(host)))),
-    ("MAC moved", |tables, host| tables.stations.insert(fdb_key(mac(host)), TUNNELS[1])),
-    ("host port removed", |tables, _| _ = tables.stations.remove(fdb_key(GATEWAY))),
+    ("MAC removed", |tables, host| _ = tables.static_macs.remove(fdb_key(mac(host)))),
+    ("MAC moved", |tables, host| tables.static_macs.insert(fdb_key(mac(host)), TUNNELS[1])),
+    ("host port removed", |tables, _| _ = tables.static_macs.remove(fdb_key(GATEWAY))),
     ("address removed", |tables, host| _ = tables.neighbors.remove(neighbor(ip_of(host, false)))),
     ("address moved", |tables, host| tables.neighbors.insert(neighbor(ip_of(host, false)), mac(1))),
     ("address added", |tables, host| tables.neighbors.insert(neighbor(CLIENT.0), mac(host))),
@@ -41,8 +43,8 @@ const TABLE_CHANGES: &[Change] = &[
     ("VNI removed", |tables, _| _ = tables.vnis.remove(Vni::new(VNI))),
     ("encryption", |tables, host| {
         let peer = port_of(70 + host % 2);
-        if tables.port(peer).bars == Bars::PEER {
-            change_tunnel(tables, peer, |tunnel| tunnel.networks[0].sealed = true);
+        if tables.port(peer).isolation == Isolation::PEER {
+            change_tunnel(tables, peer, |tunnel| tunnel.networks[0].encrypted = true);
         }
     }),
     ("backend", |tables, host| set_service(tables, &[(host, 1)], false, true)),
@@ -57,11 +59,11 @@ const TABLE_CHANGES: &[Change] = &[
     }),
     ("internal", |tables, _| {
         let routes = tables.segment_mut(SECURED).routes.as_mut().unwrap();
-        Arc::make_mut(routes).lead_out = false;
+        Arc::make_mut(routes).has_egress = false;
     }),
     ("no host route", |tables, _| Arc::make_mut(&mut tables.host).routes = Arc::default()),
     ("no entry", |tables, _| Arc::make_mut(&mut tables.host).entries.clear()),
-    ("no egress", |tables, _| tables.exit = None),
+    ("no egress", |tables, _| tables.shared_link = None),
 ];
 
 #[test]
@@ -105,7 +107,7 @@ fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
     let changes: [fn(&mut Tables); 4] = [
         |tables| set_acl(tables, 2, &[ANY]),
         |tables| set_services(tables, [service(VIPS[2], TCP, &[(2, 1), (70, 1)])]),
-        |tables| tables.stations.insert(fdb_key(mac(70)), TUNNELS[0]),
+        |tables| tables.static_macs.insert(fdb_key(mac(70)), TUNNELS[0]),
         |tables| tables.neighbors.insert(neighbor(ip_of(70, false)), mac(70)),
     ];
     changes.into_iter().for_each(|change| offloaded.change(change));
@@ -180,14 +182,14 @@ fn add_all_features(tables: &mut Tables) {
     add_host_port(tables);
     let (segment, port, addresses) = (LEARNING, PortId(4), vec![ip("169.254.0.2")]);
     let egress =
-        KernelEgress { segment, port, next_hop: mac(4), station: GATEWAY, addresses, host: vec![] };
-    tables.exit = Some(Arc::new(egress));
+        KernelEgress { segment, port, next_hop: mac(4), mac: GATEWAY, addresses, host: vec![] };
+    tables.shared_link = Some(Arc::new(egress));
     let (link, local) = (Arc::make_mut(&mut tables.host), ip(VTEP).into());
     let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into())).on_link();
     link.routes = Arc::new(vec![(subnet, SECURED)]);
     link.entries = vec![HostEntry { target: Frontend::target(0, true, local), address: local }];
     let (underlay, entrances) = (UNDERLAY, vec![(FRONTEND, SECURED)]);
-    let published = Published { underlay, station: mac(8), addresses: vec![local], entrances };
+    let published = Published { underlay, mac: mac(8), addresses: vec![local], entrances };
     tables.published = Some(Arc::new(published));
     let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), ip(VIPS[0])]);
     tables.segment_mut(SECURED).gateway = Some(Arc::new(gateway));

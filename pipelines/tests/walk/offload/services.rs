@@ -61,7 +61,7 @@ fn copying_a_full_conntrack_table_to_a_bpf_array_loses_no_entry() {
     assert_eq!(full.iter(now).count(), 256);
     for (entry @ Connection { segment, protocol, client, .. }, _) in full.iter(now) {
         for way in [Target::ToService(entry.service), Target::FromBackend(entry.backend)] {
-            let found = bpf_copy.find(&Lookup { segment, protocol, client, way }, now);
+            let found = bpf_copy.find(&Lookup { segment, protocol, client, direction: way }, now);
             assert_eq!(found.map(|found| found.connection), Some(entry));
         }
     }
@@ -75,11 +75,11 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
         (offloaded.flows(), [SYN, ACK, FIN | ACK, RST].map(|flags| request(50_000, flags)));
     let translated = offloaded.run_tc(0, &syn).unwrap();
     let steps = [
-        (1, reply(&translated, SYN), Phase::Answered),
+        (1, reply(&translated, SYN), Phase::SynAckSent),
         (0, ack.clone(), Phase::Open),
-        (0, rst, Phase::ClientGone),
+        (0, rst, Phase::ClientReset),
         (0, ack, Phase::Open),
-        (0, fin, Phase::ClientDone),
+        (0, fin, Phase::ClientFin),
         (1, reply(&translated, FIN | ACK), Phase::Closing),
         (0, syn, Phase::Opening),
     ];
@@ -159,7 +159,7 @@ fn changes_that_affect_new_connections_revoke_service_flows() {
         |tables| set_backends(tables, &[(1, 1), (2, 1)]),
         |tables| set_acl(tables, 1, &[ANY]),
         |tables| tables.set_mtu(1, 1280),
-        |tables| tables.crowding = Arc::new(vec![neighbor(v4(0).into())]),
+        |tables| tables.clients_over_limit = Arc::new(vec![neighbor(v4(0).into())]),
     ];
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
     let initial_tables = offloaded.bench.tables();
@@ -251,7 +251,7 @@ fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_i
         [Some(syn), Some(syn_ack)]
     );
     assert_eq!(offloaded.run_tc(0, &syn_from(8080)), None);
-    let backend = Backend { socket: socket(v4_sock(1, 9000)), station: mac(1), weight: 1 };
+    let backend = Backend { socket: socket(v4_sock(1, 9000)), mac: mac(1), weight: 1 };
     let (listener, _) = service(VIPS[0], TCP, &BACKENDS);
     let service = Arc::new(Service::new(vec![backend], Settings::of(TCP)));
     offloaded.change(|tables| set_services(tables, [(listener, service)]));
@@ -263,7 +263,7 @@ fn connections_to_another_port_of_a_backend_are_offloaded_until_a_service_uses_i
 pub(super) fn set_tasks(tables: &mut Tables, endpoints: [u8; 2]) {
     let services = endpoints.into_iter().zip([VIP.0, V4_GATEWAY.into()]).map(|(endpoint, vip)| {
         let backend =
-            Backend { socket: socket(v4_sock(endpoint, 1)), station: mac(endpoint), weight: 1 };
+            Backend { socket: socket(v4_sock(endpoint, 1)), mac: mac(endpoint), weight: 1 };
         let service = Service::new(vec![backend], Settings::of(TCP)).for_ports(&(1..=u16::MAX));
         (Listener { protocol: TCP, socket: socket((vip, 1)) }, Arc::new(service))
     });
@@ -328,7 +328,7 @@ fn request_to(vip: &str, port: u16, flags: u8) -> Vec<u8> {
 
 fn find_entry(offloaded: &mut Offloaded, port: u16) -> Option<(Connection, Phase)> {
     let (client, way) = (socket(v4_sock(0, port)), Target::ToService(socket(VIP)));
-    let lookup = Lookup { segment: SECURED, protocol: TCP, client, way };
+    let lookup = Lookup { segment: SECURED, protocol: TCP, client, direction: way };
     let (table, now) = (offloaded.nat_table(), offloaded.bench.now().tick());
     table.find(&lookup, now).map(|found| (found.connection, found.phase()))
 }

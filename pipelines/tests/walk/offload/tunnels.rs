@@ -76,7 +76,7 @@ fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
 }
 
 fn enable_encryption(tables: &mut Tables) {
-    change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks[0].sealed = true);
+    change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks[0].encrypted = true);
 }
 
 fn frame(endpoints: [u8; 2], payload: usize) -> Vec<u8> {

@@ -92,7 +92,7 @@ fn an_audit_reports_what_enforcement_denies() {
 #[test]
 fn each_denied_flow_of_a_scan_is_logged_or_counted_as_missed() {
     let testbed = Testbed::start(
-        Plan::new().network("web", "").port("a", "acl = \"deny any\"").port("b", ""),
+        Plan::new().network("web", "").port("a", "acl = \"deny any to any\"").port("b", ""),
     );
     let missed = || metric(&testbed, "heddle_observed_missed_total", "");
     // Without pauses, a worker's bursts overflow the log's queue on any machine.

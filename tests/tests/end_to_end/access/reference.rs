@@ -70,6 +70,8 @@ impl Workload {
         addresses: &[IpAddr],
         name: &str,
     ) -> bool {
+        let is_for_internet = |rule: &Rule| rule.allows && rule.to.as_deref() == Some("@internet");
+        let allows_internet = self.rules.iter().chain(network_rules).any(is_for_internet);
         let mut is_filtered = !self.has_way_out(network_rules, addresses);
         for rule in self.rules.iter().chain(network_rules) {
             let Some(domain) = rule.to.as_ref().and_then(|to| to.strip_prefix("domain:")) else {
@@ -79,7 +81,7 @@ impl Workload {
             if covers(domain, name) && (rule.allows || denies_all) {
                 return rule.allows;
             }
-            is_filtered |= rule.allows;
+            is_filtered |= rule.allows && !allows_internet;
         }
         !is_filtered
     }

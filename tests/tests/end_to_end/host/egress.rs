@@ -42,13 +42,10 @@ fn egress_replies_are_not_misdelivered_to_a_published_port_with_af_xdp() {
 }
 
 #[test]
-fn the_obsolete_underlay_masquerade_setting_logs_a_warning_and_kernel_nat_is_used() {
+fn the_retired_key_underlay_masquerade_leaves_nat_to_the_kernel() {
     let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\nmasquerade = true";
     let mut setup = HostSetup::start(Plan::pair("").host(underlay));
-    let log = setup.testbed.switch().log_tail();
-    assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
-    // The built-in SNAT of earlier releases rewrote source port 700, and intercepted the replies to
-    // port 65000.
+    // A NAT of heddle's own would rewrite source port 700, and take the replies to port 65000.
     let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
     setup.check(&[700, 65_000].map(|port| egress.source_port(port)));
 }

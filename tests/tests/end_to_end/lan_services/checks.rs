@@ -113,7 +113,7 @@ fn checks_judge_real_servers_by_their_replies() {
 }
 
 #[test]
-fn each_port_has_its_own_check_only_with_the_key() {
+fn each_port_has_its_own_tcp_check_unless_the_key_is_false() {
     let (testbed, lan) = lan();
     Mode::Masquerade.prepare(&lan, GATEWAY);
     serve(&lan.machines[0], 443, 0);
@@ -121,8 +121,8 @@ fn each_port_has_its_own_check_only_with_the_key() {
         let health = format!("health = {{ check = \"tcp\", {TIMES}{keys} }}");
         masquerading(name, &format!("ports = [80, 443]\n{TWO_MACHINES}\n{health}"))
     };
-    let objects = to_service("each", ", each_port = true")
-        + &to_service("first", "").replace("192.0.2.100", "192.0.2.101");
+    let objects = to_service("each", "")
+        + &to_service("first", ", each_port = false").replace("192.0.2.100", "192.0.2.101");
     let balancer = Balancer::on_parent(&testbed, &lan, &objects);
     wait_for_servers(&lan.far, 443, &[0]);
     wait_for_servers(&lan.far, 80, &[0, 1]);
@@ -165,8 +165,7 @@ fn a_backend_serves_only_after_a_check_and_its_result_outlasts_a_restart() {
     let objects =
         masquerading("db", &format!("ports = [80]\n{TWO_MACHINES}\n{}", http_check("fall = 100")));
     let host = lan.add_host(testbed.lab(), "lb", Some(21)).unwrap();
-    let tables =
-        format!("defaults = \"0.6\"\n{}{objects}", balanced_lan::network_toml(GATEWAY, PARENT));
+    let tables = format!("{}{objects}", balanced_lan::network_toml(GATEWAY, PARENT));
     let mut balancer = Balancer::start(&testbed, host, &tables);
     wait_until("the primary serves", || {
         let servers = servers_at(&lan.far, 80);
@@ -233,8 +232,7 @@ fn an_unchecked_backup_waits_for_the_first_result_of_the_others() {
     let objects = masquerading("db", &format!("ports = [80]\n{backends}\n{health}"));
     let host = lan.add_host(testbed.lab(), "lb", Some(21)).unwrap();
     let network = balanced_lan::network_toml(GATEWAY, PARENT);
-    let _balancer =
-        Balancer::start(&testbed, host, &format!("defaults = \"0.6\"\n{network}{objects}"));
+    let _balancer = Balancer::start(&testbed, host, &format!("{network}{objects}"));
     let (mut first_check, _) = checks.accept().unwrap();
     assert_eq!(servers_at(&lan.far, 80), [None]);
     first_check.write_all(b"HTTP/1.1 503 X\r\n\r\n").unwrap();

@@ -132,9 +132,6 @@ fn excess_cost(
             // The packets that a process has already read are lost when it exits.
             Cost::Delay => request.is_pending() && precedes_exit,
             Cost::Loss => is_lost(request, timeline),
-            Cost::Resets => {
-                is_lost(request, timeline) || precedes_exit || probe.kind.is_established()
-            }
             Cost::Errors => true,
         };
         may_fail && request.started < resumed

@@ -24,9 +24,6 @@ pub(super) enum Cost {
     Delay,
     /// Packets may be lost. No connection is reset, refused or moved to another backend.
     Loss,
-    /// Connections that were open when the process exited may be reset or moved. No later one is
-    /// refused.
-    Resets,
     /// Requests may fail with an error.
     Errors,
 }

@@ -172,6 +172,14 @@ impl HostPair {
         ]
     }
 
+    /// Whether `web` reaches a server on the second host.
+    pub(crate) fn has_egress(&self) -> bool {
+        self.hosts[1].exec(&format!("ip address replace {SECOND_ADDRESS}/24 dev eth0"));
+        let server = self.hosts[1].listen(("0.0.0.0", 0));
+        let address = (ip(SECOND_ADDRESS), server.local_addr().unwrap().port());
+        self.web.can_connect(address, Duration::from_millis(500))
+    }
+
     /// Joins a second host with a token and sends traffic, so that the first host has a sample of
     /// every metric. Returns the first host's metric names as soon as the given check accepts them,
     /// and the second host.

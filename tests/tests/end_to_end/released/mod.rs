@@ -1,5 +1,5 @@
-//! Backward compatibility: the current binary must offer every interface of earlier releases, and
-//! load their state. `tests/released/README.md` describes the fixtures.
+//! Backward compatibility: the current binary must offer the interface of the last release, and
+//! load the state of all. `tests/released/README.md` describes the fixtures.
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is
 /// called with that [`Release`]. The prefix `since_0_6:` selects the releases that can
@@ -52,7 +52,7 @@ test_each_release! {
     every_api_route_field_and_value_is_in_the_schema,
 }
 
-/// What the changelog lists as removed. Each is the start of a released name.
+/// What the changelog lists as removed, and keys that a migration drops. Each is the start of a released name.
 const REMOVED_NAMES: &str = include_str!("../../../released/removed.txt");
 
 fn every_command_and_flag_is_offered(release: &Release) {

@@ -8,24 +8,8 @@ use redb::{
 use super::hosts::{Host, HostPair, Objects, retry};
 use super::*;
 
-/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other
-/// new name is reported as an accidental rename of a released one.
-const NEW_STATE_NAMES: [&str; 14] = [
-    "backend-states-1.json",
-    "boot_id",
-    "busy-peers",
-    "cluster-records.json",
-    "fences.json",
-    "guest-macs-1.json",
-    "guests-1.json",
-    "health-1.json",
-    "heddle.redb selectors",
-    "host.json",
-    "keepalived-instances-1.json",
-    "lan-addresses-1.json",
-    "reserve",
-    "static-sas-1.json",
-];
+/// The folder with the archive of the files that no release has yet.
+const UNRELEASED: &str = "unreleased";
 /// The tables that keep rows when no object is left: the format number, and addresses in
 /// quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
@@ -36,6 +20,11 @@ test_each_release! {
     a_standalone_host_keeps_its_objects_and_can_remove_them,
     a_manager_keeps_its_cluster_and_exports_every_metric,
     a_raft_snapshot_keeps_its_keys,
+    every_configuration_key_is_accepted,
+}
+
+fn every_configuration_key_is_accepted(release: &Release) {
+    release.check_configuration(&heddle());
 }
 
 fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
@@ -63,12 +52,18 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     let old_contents = unpack(release, "manager", &pair);
     let host = start(release, "manager", &pair);
     let log = pair.first_log();
-    assert!(!log.contains("ignoring cluster-records.json"), "{log}");
+    assert!(!log.contains("cannot read"), "{log}");
+    if fs::remove_file(pair.state_dir().join(base::state_files::CLOSED_NETWORKS.name)).is_ok() {
+        host.run("reload");
+    }
     let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
-    let metrics = released_names(release, "metrics.txt");
-    let (_, _second) =
-        pair.metrics_in_use(&host, token.trim(), |current| check_names(&metrics, current));
+    // Only the last release has a list.
+    let check_metrics = |current: &Names| match release.fixture("metrics.txt").exists() {
+        true => check_names(&released_names(release, "metrics.txt"), current),
+        false => Ok(()),
+    };
+    let (_, _second) = pair.metrics_in_use(&host, token.trim(), check_metrics);
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
     host.call_plugin("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
@@ -127,6 +122,62 @@ fn a_name_that_0_4_has_resolved_still_allows_its_address() {
     let explain = |address| host.run(&format!("explain tcp {} {address}:443", guest::NAME));
     assert_contains(&explain(guest::SITE_ADDRESS), "rule 1 of the endpoint allows it");
     assert_contains(&explain(Ipv4Addr::new(203, 0, 113, 3)), "no rule allows it");
+}
+
+/// The host's rules for the shared link do not match a network's own device.
+#[test]
+fn networks_that_0_2_left_on_the_shared_link_are_closed_until_the_user_opens_them() {
+    let release = Release::load("713f164");
+    let pair = HostPair::new(&release);
+    unpack(&release, "standalone", &pair);
+    let file = pair.state_dir().join(base::state_files::CLOSED_NETWORKS.name);
+    let is_closed = |host: &Host<'_>| host.run("status --json").contains("it has no egress");
+    start(&release, "standalone", &pair).stop();
+    let host = start(&release, "standalone", &pair);
+    assert!(is_closed(&host), "a restart has opened them");
+    assert!(!pair.has_egress());
+    fs::remove_file(file).unwrap();
+    host.run("reload");
+    assert!(!is_closed(&host));
+    wait_until("the network has egress", || pair.has_egress());
+}
+
+/// A later version must open every file, so each needs a sample.
+#[test]
+fn an_archive_has_each_state_file() {
+    let archived = archived_names();
+    let missing = base::state_files::NAMES.iter().filter(|name| !archived.contains(**name));
+    assert_eq!(Vec::from_iter(missing), [&""; 0], "add them to tests/released/{UNRELEASED}");
+}
+
+#[test]
+fn the_files_of_no_release_are_read_too() {
+    let release = Release::load("fcd09af1");
+    let pair = HostPair::new(&release);
+    unpack(&release, "standalone", &pair);
+    let samples = release.fixture("..").join(UNRELEASED);
+    stdout_of(Command::new("cp").arg("-rT").arg(samples).arg(pair.state_dir()));
+    start(&release, "standalone", &pair).stop();
+    assert!(!pair.first_log().contains("cannot read"), "{}", pair.first_log());
+}
+
+/// The files and tables in the newest release's archives, and the samples of later ones.
+fn archived_names() -> Names {
+    let release = Release::load("fcd09af1");
+    let mut names = Contents::of(&release.fixture("..").join(UNRELEASED)).files;
+    for name in ["standalone", "manager", "host-a", "host-b", "host-c"] {
+        let directory = tempfile::tempdir().unwrap();
+        let archive = release.fixture(&format!("{name}.tar.gz"));
+        stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()));
+        // A machine's databases were open, so they cannot be read without a repair.
+        if let Ok(files) = fs::read_dir(directory.path().join("var/lib/heddle")) {
+            names.extend(files.map(|file| file.unwrap().file_name().into_string().unwrap()));
+        } else {
+            let Contents { files, tables, .. } = Contents::of(directory.path());
+            names.extend(files.into_iter().chain(tables.into_keys()));
+        }
+    }
+    names
 }
 
 fn remove_snapshot(pair: &HostPair) -> Option<Value> {
@@ -193,10 +244,9 @@ impl Contents {
         let names_of = |state: &Self| -> Names {
             state.files.iter().chain(state.tables.keys()).cloned().collect()
         };
-        let mut expected = names_of(released);
-        expected.extend(NEW_STATE_NAMES.map(str::to_owned));
         assert_names(&names_of(released), &names_of(self));
-        let unknown: Vec<_> = names_of(self).difference(&expected).cloned().collect();
-        assert!(unknown.is_empty(), "renamed, or missing from NEW_STATE_NAMES: {unknown:?}");
+        let archived = archived_names();
+        let unknown: Vec<_> = names_of(self).difference(&archived).cloned().collect();
+        assert!(unknown.is_empty(), "renamed, or in no archive of tests/released: {unknown:?}");
     }
 }

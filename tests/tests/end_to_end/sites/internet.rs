@@ -125,11 +125,7 @@ impl Internet {
         serve_udp(machine.bind_udp(("::", ECHO_PORT)), |request, _| Some(request.to_vec()));
         let directory = self.testbed.directory().join(n.to_string());
         fs::create_dir(&directory).unwrap();
-        let host_keys = host_section(&directory, &host.own_netns(), "64MiB").replacen(
-            "[host]\n",
-            "[host]\ndefaults = \"0.6\"\n",
-            1,
-        );
+        let host_keys = host_section(&directory, &host.own_netns(), "64MiB");
         fs::write(directory.join("host.toml"), &host_keys).unwrap();
         let fingerprint = stdout_of(
             Command::new(heddle())

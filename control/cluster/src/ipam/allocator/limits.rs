@@ -6,7 +6,6 @@ use std::time::Duration;
 use config::is_name;
 
 use super::{AllocRequest, Allocations, SubnetRequest};
-use crate::ipam::catalog::CatalogChange;
 
 /// Maximum networks per cluster, and subnets and reserved addresses per network.
 pub(super) const MAX_NETWORKS: usize = 4096;
@@ -32,10 +31,8 @@ impl AllocRequest {
             SubnetRequest::Given { kept, .. } => kept.len(),
             SubnetRequest::V4 | SubnetRequest::V6 => 0,
         };
-        if let Some(change) = CatalogChange::from_request(self) {
-            return change.is_within_limits();
-        }
         match self {
+            Self::Catalog(change) => change.is_within_limits(),
             Self::Review => true,
             Self::Attend { networks } => networks.len() <= MAX_NETWORKS_PER_HOST,
             Self::CreateNetwork { name, subnets, settings, .. } => {
@@ -57,7 +54,10 @@ impl AllocRequest {
 
     /// Whether the encoded operation or its result may be many kilobytes in size.
     pub fn is_long(&self) -> bool {
-        matches!(self, Self::Review | Self::Attend { .. } | Self::CreateNetwork { .. })
+        matches!(
+            self,
+            Self::Review | Self::Attend { .. } | Self::CreateNetwork { .. } | Self::Catalog(_)
+        )
     }
 }
 

@@ -15,6 +15,7 @@ use super::limits::{
 };
 use super::{DYNAMIC_PORTS, RESERVED_OWNER};
 use crate::HostId;
+use crate::ipam::catalog::CatalogChange;
 
 /// A subnet requested for a new network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,7 @@ pub enum SubnetRequest {
 
 /// One allocation operation that a host requests from the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum AllocRequest {
     /// Lists the host's grants, so that after a restart it can release those that it does not use.
     Review,
@@ -103,6 +105,9 @@ pub enum AllocRequest {
         /// The service's name.
         service: String,
     },
+    /// Changes the catalog. [`stored`](crate::stored) has its encoding.
+    #[serde(skip)]
+    Catalog(CatalogChange),
 }
 
 /// The result of a successful allocation operation.

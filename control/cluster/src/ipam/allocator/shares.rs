@@ -30,13 +30,15 @@ pub(crate) struct Share<'a> {
 impl Share<'_> {
     /// Checks that an operation stays within the share. One that adds nothing always does.
     pub(crate) fn check(&self, op: &AllocRequest) -> AllocResult<()> {
-        match (CatalogChange::from_request(op), op) {
-            (Some(CatalogChange::PutService { service, .. }), _) => self.check_service(&service),
-            (Some(CatalogChange::UpdateNetwork { name, settings, .. }), _) => {
-                let old = self.allocations.networks.get(&name).map_or(0, |old| old.settings.len());
+        match op {
+            AllocRequest::Catalog(CatalogChange::PutService { service, .. }) => {
+                self.check_service(service)
+            }
+            AllocRequest::Catalog(CatalogChange::UpdateNetwork { name, settings, .. }) => {
+                let old = self.allocations.networks.get(name).map_or(0, |old| old.settings.len());
                 self.check_settings(settings.len().saturating_sub(old))
             }
-            (None, AllocRequest::CreateNetwork { name, subnets, settings, .. })
+            AllocRequest::CreateNetwork { name, subnets, settings, .. }
                 if !self.allocations.has_network(name) =>
             {
                 check("networks", MAX_NETWORKS, 1, self.networks().map(|(own, _)| (own, 1)))?;
@@ -45,10 +47,8 @@ impl Share<'_> {
                 let mut pools = self.allocations.settings.pools.iter();
                 pools.try_for_each(|pool| self.check_pool(pool, subnets.as_deref()))
             }
-            (None, AllocRequest::Publish { protocol, port, .. }) => {
-                self.check_ports(&[(*protocol, *port)])
-            }
-            (None, AllocRequest::Lease { .. } | AllocRequest::Claim { .. }) => self.check_blocks(),
+            AllocRequest::Publish { protocol, port, .. } => self.check_ports(&[(*protocol, *port)]),
+            AllocRequest::Lease { .. } | AllocRequest::Claim { .. } => self.check_blocks(),
             _ => Ok(()),
         }
     }

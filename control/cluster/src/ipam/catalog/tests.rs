@@ -56,7 +56,7 @@ impl Cluster {
 
     fn remove_service(&mut self, name: &str) {
         let removal = CatalogChange::RemoveService { name: name.into(), expected: self.revision() };
-        self.allocate(MANAGER, removal.to_request()).unwrap();
+        self.allocate(MANAGER, removal.into_request()).unwrap();
     }
 
     fn entries(&self) -> Vec<CatalogEntry> {
@@ -78,7 +78,7 @@ fn put_service(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest
     let creator = Some(WORKER);
     let service =
         ServiceDefinition { name, network, ports, creator, ..ServiceDefinition::default() };
-    CatalogChange::PutService { service, expected }.to_request()
+    CatalogChange::PutService { service, expected }.into_request()
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_refused_service_change_leaves_the_state_unchanged() {
 fn only_a_manager_may_associate_a_cluster_member_with_a_docker_swarm_node() {
     let mut cluster = Cluster::new();
     let node = SwarmObject::new("swarm".to_owned(), "node".to_owned());
-    let bind_request = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
+    let bind_request = |host| CatalogChange::BindNode { host, node: node.clone() }.into_request();
     assert!(cluster.allocate(WORKER, bind_request(WORKER)).is_err());
     assert!(cluster.allocate(MANAGER, bind_request(HostId(67))).is_err());
     cluster.allocate(MANAGER, bind_request(WORKER)).unwrap();
@@ -158,7 +158,7 @@ fn settings_require_protocol_version_3_and_survive_a_recovery() {
     let mut cluster = Cluster::new();
     let mut recovered = cluster.state.clone();
     let settings = ClusterSettings { managers_only: true };
-    let request = CatalogChange::Configure(settings).to_request();
+    let request = CatalogChange::Configure(settings).into_request();
     assert_eq!(required_version(&testing::alloc_command(MANAGER, 1, request.clone())), 3);
     cluster.allocate(MANAGER, request).unwrap();
     let members = cluster.state.roster.members().clone();
@@ -175,7 +175,7 @@ fn service_definitions_beyond_the_total_size_limit_are_refused() {
     let put_large = |number: usize| {
         let (name, network, body) = (format!("s{number}"), "web".to_owned(), "\"".repeat(100_000));
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
-        CatalogChange::PutService { service, expected: None }.to_request()
+        CatalogChange::PutService { service, expected: None }.into_request()
     };
     let error = (0..257).find_map(|number| cluster.allocate(MANAGER, put_large(number)).err());
     assert_eq!(error, Some(AllocError::TooMuch));
@@ -251,7 +251,7 @@ fn a_worker_gets_half_of_each_limit() {
     let large = |number| {
         let (name, network, body) = (format!("s{number}"), "web".into(), "x".repeat(250 << 10));
         let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
-        CatalogChange::PutService { service, expected: None }.to_request()
+        CatalogChange::PutService { service, expected: None }.into_request()
     };
     assert_eq!(new_cluster().fill_share("space for service definitions", large), 24);
 }

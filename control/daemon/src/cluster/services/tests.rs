@@ -115,7 +115,9 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     });
     first.add(Kind::Service, service.clone());
     let vip = first.model().services["frontend"].vips[0];
+    first.report_health("frontend", "web-1", true);
     replicate(&mut second, 1, &first);
+    second.report_health("frontend", "web-2", true);
     replicate(&mut first, 2, &second);
     assert_eq!(service_rows(&second), [format!("frontend host-1 {vip}")]);
     assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10", "2 10.9.0.20"]; 2]);
@@ -226,6 +228,37 @@ fn services_and_records_follow_the_selectors_of_an_endpoint() {
 }
 
 #[test]
+fn vip_is_shared_only_at_protocol_6_and_with_no_other_worker() {
+    let [mut first, mut second] = [1, 2].map(start_host);
+    let service = |name: &str, port: u16| json!({ "name": name, "network": "far", "ports": [port], "vip": "10.9.0.200" });
+    first.add(Kind::Service, service("site", 80));
+    let round_robin = json!({ "balance": "round_robin" });
+    assert_refused(
+        first.daemon.update(Kind::Service, "site", round_robin.clone()),
+        "an upgrade of all hosts",
+    );
+    assert_refused(
+        first.daemon.create(Kind::Service, service("mail", 25)),
+        "an upgrade of all hosts",
+    );
+    for node in [&mut first, &mut second] {
+        node.edit_view(|view| view.members.values_mut().for_each(|member| member.version = 6));
+    }
+    first.patch(Kind::Service, "site", round_robin);
+    first.add(Kind::Service, service("mail", 25));
+    replicate(&mut second, 1, &first);
+    assert_eq!(service_rows(&second).len(), 2);
+
+    assert_refused(second.daemon.create(Kind::Service, service("rogue", 443)), "its own services");
+    second.set_records(
+        3,
+        [Item::Service(records::Service { vni: 5000, body: service("rogue", 443) })],
+    );
+    assert_eq!(service_rows(&second).len(), 2);
+    assert_eq!(second.daemon.cluster.services.exclusions().len(), 1);
+}
+
+#[test]
 fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     let [mut first, mut second] = [1, 2].map(start_host);
     let service = json!({
@@ -234,7 +267,10 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     });
     first.add(Kind::Service, service);
     replicate(&mut second, 1, &first);
+    first.report_health("frontend", "web-1", true);
+    replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10"], "the other has not passed a check");
     let report_health = |node: &mut TestDaemon, backend: &str, is_up: bool| {
         node.report_health("frontend", backend, is_up);
         published_records(node).failing().count()
@@ -242,8 +278,10 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     assert_eq!(report_health(&mut second, "web-2", false), 1, "it is published at once");
     replicate(&mut first, 2, &second);
     assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10"]; 2]);
-    let (service, web_2) = (&first.model().services["frontend"], BackendTarget::named("web-2"));
-    let health = first.daemon.switch().health_of(service, &web_2, service.standings[1]).unwrap();
+    let (service, web_2) =
+        (&first.model().services["frontend"], config::service::BackendTarget::named("web-2"));
+    let health =
+        first.daemon.switch().health_of(service, &web_2, service.backend_statuses[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
     // An unrelated update keeps the health check result.
     first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));
@@ -316,17 +354,11 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
 
 /// The underlay device does not exist in this test, so every tunnel probe is lost.
 #[test]
-fn backends_behind_a_blocked_tunnel_are_avoided_if_the_peer_supports_probes() {
+fn backends_behind_a_blocked_tunnel_are_avoided() {
     let [mut first, _] = hosts_with_configured_service();
-    let backends_after_ticks = |node: &mut TestDaemon| {
-        (0..4).for_each(|_| node.daemon.maintain_cluster());
-        backend_rows(node)
-    };
-    assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
-    for (version, remote_backend) in [(2, "0 10.9.0.20"), (1, "1 10.9.0.20")] {
-        first.edit_view(|view| view.members.get_mut(&HostId(2)).unwrap().version = version);
-        assert_eq!(backends_after_ticks(&mut first), ["1 10.9.0.10", remote_backend]);
-    }
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
+    (0..4).for_each(|_| first.daemon.maintain_cluster());
+    assert_eq!(backend_rows(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
 }
 
 #[test]
@@ -641,7 +673,7 @@ fn batch_of_remote_endpoints_causes_one_table_update() {
     service["backends"] = backends.into();
     advertise(&mut node, 3, &[service]);
     node.set_records(2, make_endpoints(0..5));
-    let update_count = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
+    let update_count = |node: &TestDaemon| node.daemon.switch().plane.tables().nat_generation;
     let old_count = update_count(&node);
     node.set_records(2, make_endpoints(5..12));
     assert_eq!((self::backend_rows(&node).len(), update_count(&node)), (7, old_count + 1));

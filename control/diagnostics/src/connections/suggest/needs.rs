@@ -67,10 +67,8 @@ pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>, deployment: &De
         && !rules.iter().any(may_lead_outside);
     let mut names = BTreeSet::from_iter(networks.values().flat_map(|needs| needs.lookups.clone()));
     names.retain(|name| has_filter && !domains.iter().any(|domain| domain.matches(name)));
-    // `status` reports a filter beside `@internet` that is only implied.
-    let is_implied = has_filter != (domains.is_empty() && names.is_empty())
-        && !(has_filter && has_internet)
-        && !loses_lookups;
+    let has_filter_by_default = !(has_internet || domains.is_empty() && names.is_empty());
+    let is_implied = has_filter == has_filter_by_default && !loses_lookups;
     for needs in networks.values_mut() {
         needs.has_filter = has_filter;
         needs.filters_dns = needs.existing.filters_dns.or((!is_implied).then_some(has_filter));
@@ -80,8 +78,10 @@ pub(super) fn complete_dns(networks: &mut BTreeMap<&str, Needs>, deployment: &De
 
 impl ExistingRules {
     pub(super) fn has_filter(&self) -> bool {
-        self.filters_dns
-            .unwrap_or_else(|| self.rules.iter().any(|rule| allowed_domain(rule).is_some()))
+        self.filters_dns.unwrap_or_else(|| {
+            self.rules.iter().any(|rule| allowed_domain(rule).is_some())
+                && !self.rules.iter().any(|rule| rule.allows && is_for_internet(rule))
+        })
     }
 }
 

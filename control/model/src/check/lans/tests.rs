@@ -10,11 +10,15 @@ const PEER: &str =
 const BRIDGE: &str = "driver = \"bridge\"\n";
 const LAN: &str = "lan = true\n";
 
+fn parse(tables: &str, network_keys: &str, card_keys: &str) -> Result<Configuration, String> {
+    let text = format!("{tables}\n[[network]]\nname = \"n\"\n{network_keys}\n{CARD}{card_keys}");
+    Configuration::parse(&text, "test").map_err(|report| report.to_string())
+}
+
 /// Asserts that a file with one network and one card has exactly one warning for each of `fixes`.
 #[track_caller]
 fn assert_fixes(tables: &str, network_keys: &str, card_keys: &str, fixes: &[&str]) {
-    let text = format!("{tables}\n[[network]]\nname = \"n\"\n{network_keys}\n{CARD}{card_keys}");
-    let file = Configuration::parse(&text, "test").unwrap();
+    let file = parse(tables, network_keys, card_keys).unwrap();
     let warnings = file_warnings(&file, &check_file(&file, Path::new("test")).unwrap().model);
     assert_eq!(warnings.len(), fixes.len(), "{warnings:#?}");
     for (warning, fix) in warnings.iter().zip(fixes) {
@@ -35,29 +39,53 @@ fn card_without_the_lan_key_is_reported_unless_its_frames_pass() {
 }
 
 #[test]
-fn guest_on_a_lan_needs_a_mac_or_an_address() {
-    let guest =
-        |keys| format!("[[port]]\nname = \"vm\"\nnetwork = \"n\"\nkind = \"guest\"\n{keys}");
-    let parent = format!("{BRIDGE}parent = \"eth2\"");
-    assert_fixes(&guest(""), &parent, LAN, &["unique on the LAN"]);
-    assert_fixes(&guest("mac = \"02:67:00:00:00:01\""), &parent, LAN, &[]);
-    let with_subnet = format!("{parent}\nsubnets = [\"192.0.2.0/24\"]");
-    let machine = "mac = \"02:67:00:00:00:02\"";
-    assert_fixes(&guest("address = \"192.0.2.67\""), &with_subnet, machine, &[]);
-    assert_fixes(&guest(""), BRIDGE, LAN, &["unique on the LAN"]);
-    assert_fixes(&guest("mac = \"02:67:00:00:00:01\""), BRIDGE, LAN, &[]);
-    assert_fixes(&guest(""), BRIDGE, machine, &[]);
+fn guests_of_one_name_have_different_macs_on_two_hosts() {
+    let mac_on = |host: &str| {
+        let tables = format!(
+            "[host]\nname = '{host}'\n[[port]]\nname = 'vm'\nnetwork = 'n'\nkind = 'guest'"
+        );
+        let file = parse(&tables, BRIDGE, LAN).unwrap();
+        check_file(&file, Path::new("test")).unwrap().model.endpoints["vm"].mac
+    };
+    assert_eq!(mac_on("a"), mac_on("a"));
+    assert_ne!(mac_on("a"), mac_on("b"));
 }
 
 #[test]
-fn network_keys_that_cut_off_a_lan_are_reported() {
+fn network_with_a_lan_takes_only_the_gateways_that_it_names() {
+    let network =
+        format!("{BRIDGE}subnets = ['10.0.9.0/24', 'fd00:9::/64']\ngateway6 = 'fd00:9::1'\n");
+    let gateway_count = |card_keys| {
+        let file = parse("", &network, card_keys).unwrap();
+        file.networks[0].subnets.iter().filter(|subnet| subnet.gateway.is_some()).count()
+    };
+    assert_eq!([LAN, ""].map(gateway_count), [1, 2]);
+    let service = "[[service]]\nname = 's'\nnetwork = 'n'\nports = [80]\nvip = '10.0.9.7'";
+    let error = parse(service, &network, LAN).unwrap_err();
+    assert!(error.contains("add `gateway = \"10.0.9.1\"`"), "{error}");
+}
+
+#[test]
+fn membership_and_rules_of_the_host_that_have_no_effect_are_refused() {
+    let parent = format!("{BRIDGE}parent = 'eth2'\n");
+    let port = "[[port]]\nname = 'me'\nnetwork = 'n'\nkind = 'host'\nacl = 'deny any'";
+    let error = parse(port, &parent, "").unwrap_err();
+    assert!(error.contains("the LAN passes through eth2"), "{error}");
+    parse(port, "driver = 'vlan'\nparent = 'eth2'\nvlan = 7", "").unwrap();
+    let error = parse("", &format!("{parent}host_member = true\nio = 'af_xdp'"), "").unwrap_err();
+    assert!(error.contains("`host_member`, which has no effect"), "{error}");
+}
+
+#[test]
+fn network_keys_that_cut_off_a_lan_are_refused() {
     for (keys, fix) in [
         ("isolated = true", "`isolated`"),
         ("multicast_snooping = true", "`multicast_snooping`"),
         ("parent = \"eth2\"\nipvlan = true", "`ipvlan`"),
         ("parent = \"eth2\"\nio = \"af_xdp\"", "`io`"),
     ] {
-        assert_fixes("", &format!("{BRIDGE}{keys}"), LAN, &[fix]);
+        let error = parse("", &format!("{BRIDGE}{keys}"), LAN).unwrap_err();
+        assert!(error.contains(&format!("remove {fix}")), "{error}");
     }
     assert_fixes("", &format!("{BRIDGE}parent = \"eth2\""), LAN, &[]);
 }
@@ -76,13 +104,13 @@ fn each_missing_line_of_a_link_is_named() {
     }
     let jumbo_underlay = peer.replace("[underlay]", "[underlay]\nmtu = 9000");
     assert_fixes(&jumbo_underlay, &link.replace("mtu = 1408", ""), LAN, &[]);
-    assert_fixes(&peer, &format!("{link}unknown_neighbor = \"drop\""), LAN, &["unknown_neighbor"]);
+    let error = parse(&peer, &format!("{link}unknown_neighbor = \"drop\""), LAN).unwrap_err();
+    assert!(error.contains("remove `unknown_neighbor`"), "{error}");
 }
 
 #[test]
 fn addresses_that_the_lan_may_use_are_reported() {
     let network = format!("{BRIDGE}subnets = [\"10.0.9.0/24\"]\n");
-    assert_fixes("", &network, LAN, &["`gateway = "]);
     let network = format!("{network}gateway = \"10.0.9.1\"\n");
     assert_fixes("", &network, LAN, &[]);
     assert_fixes("", &network, &format!("{LAN}address = \"10.0.9.5\""), &["`mac`"]);

@@ -170,7 +170,7 @@ fn changing_the_underlay_device_replaces_its_port() {
     assert_eq!(retired.ports, [old.id]);
     assert_ne!(old.id, new.id);
     let Plan { next, changes, retired, .. } = plan(&inventory, "");
-    assert_eq!(next.objects(), &Model::default());
+    assert_eq!(next.objects(), inventory_of("").objects());
     assert_eq!((changes.len(), retired.ports.len(), retired.segments.len()), (6, 5, 1));
 }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::super::attachments::Attachments;
 use super::super::error::{Code, Result};
 use super::networks;
-use super::options::{DISABLE_DNS_OPTION, Network, Settings, Subnet};
+use super::options::{DISABLE_DNS_OPTION, Network, Subnet};
 use crate::acl;
 use crate::network::list;
 
@@ -53,7 +53,18 @@ pub(super) fn create(api: &Path, mut description: Value) -> Result<Value> {
     let network = dual_stack_network.map_or_else(|| find_or_create(&keys), Ok)?;
     let is_shared = network.name != settings.name();
     let prefixes = if is_shared { list(&keys, "subnets") } else { network.subnets.clone() };
-    warn_of_ignored_flags(&spec, &settings, &network, &prefixes);
+    if let Some(message) = unmet_flag(&spec, &network, &prefixes) {
+        if is_new && !is_shared {
+            client.call(async |api| api.delete_network(&network.name).await)?;
+        }
+        return Err(Code::UnsupportedField.error(message));
+    }
+    if spec.wants_addresses() && prefixes.is_empty() {
+        tracing::warn!(
+            network = settings.name(),
+            "containers get no addresses: this network needs a --subnet when it is first created"
+        );
+    }
     let to_subnet = |ip: super::Ip| {
         let lease_range = spec.subnet(ip.address).and_then(|subnet| subnet.lease_range);
         json!(Subnet { subnet: ip.address, gateway: ip.gateway, lease_range })
@@ -98,30 +109,24 @@ fn with_dns_options(description: &mut Value) -> Result<Network> {
     parse(description)
 }
 
-fn warn_of_ignored_flags(
+/// Why the network lacks what a flag of `podman network create` asks for.
+fn unmet_flag(
     spec: &Network,
-    settings: &Settings,
     actual: &client::objects::Network,
     subnets: &[IpNet],
-) {
-    let network = settings.name();
+) -> Option<&'static str> {
     if spec.ipv6_enabled && !has_ipv6(subnets) {
-        tracing::warn!(
-            network,
-            "ignoring --ipv6: this network needs an IPv6 --subnet when it is first created"
-        );
-    }
-    if spec.wants_addresses() && subnets.is_empty() {
-        tracing::warn!(
-            network,
-            "containers get no addresses: this network needs a --subnet when it is first created"
-        );
-    }
-    if spec.network_interface.is_some() && !actual.keys.contains_key("bridge") {
-        tracing::warn!(
-            network,
-            "ignoring --interface-name: it names a new bridge of a new local network; for an existing device, use `-o parent`"
-        );
+        Some(
+            "--ipv6: this network needs an IPv6 --subnet when it is first created, and an MTU of 1280",
+        )
+    } else if spec.network_interface.is_some() && !actual.keys.contains_key("bridge") {
+        Some(
+            "--interface-name names a new bridge of a new local network; for an existing device, use `-o parent`",
+        )
+    } else if spec.routes.iter().flatten().any(|route| route.gateway.is_none()) {
+        Some("--route needs a gateway")
+    } else {
+        None
     }
 }
 

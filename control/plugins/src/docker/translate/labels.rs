@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use client::objects::Keys;
 use client::service_flags::{FlagError, parse_flags};
 use config::service::Listener;
-use serde_json::json;
+use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::docker::swarm_objects::Service;
@@ -24,6 +24,8 @@ pub(super) enum LabelError {
     Flag(#[from] FlagError),
     #[error("`{0}` comes from the swarm and cannot be set by a label")]
     SwarmKey(&'static str),
+    #[error("the tasks are the backends: `heddle.backend` adds only one with `,backup=true`")]
+    Backend,
     #[error("the label `heddle.port` is invalid: {0}")]
     Ports(String),
 }
@@ -34,6 +36,8 @@ pub(super) struct Labels {
     pub(super) ports: Option<Vec<Listener>>,
     /// The valid addresses of `heddle.floating`.
     pub(super) floating: Vec<IpAddr>,
+    /// The backends of `heddle.backend`, which serve while no task can.
+    pub(super) backups: Vec<Value>,
     /// The other keys of `[[service]]`.
     pub(super) keys: Keys,
 }
@@ -63,16 +67,23 @@ impl Labels {
             }
         }
         let mut keys = parse_flags(flags.into_iter())?;
+        let backups = match keys.remove("backends") {
+            None => Vec::new(),
+            Some(Value::Array(list)) if list.iter().all(|backend| backend["backup"] == true) => {
+                list
+            }
+            Some(_) => return Err(LabelError::Backend),
+        };
         if let Some(key) = SWARM_KEYS.into_iter().find(|key| keys.contains_key(*key)) {
             return Err(LabelError::SwarmKey(key));
         }
         if !has_ports {
-            return Ok(Self { ports: None, floating, keys });
+            return Ok(Self { ports: None, floating, backups, keys });
         }
         let ports = keys.remove("ports").unwrap_or_else(|| json!([]));
         let body = json!({ "name": "any", "network": "any", "mode": "dnsrr", "ports": ports });
         let service = config::ServiceConfig::from_json(body)
             .map_err(|problems| LabelError::Ports(base::join_errors(&problems)))?;
-        Ok(Self { ports: Some(service.ports), floating, keys })
+        Ok(Self { ports: Some(service.ports), floating, backups, keys })
     }
 }

@@ -198,6 +198,7 @@ impl Translation {
                 backends: source.listed_backends(index.context, network),
                 options,
             };
+            spec.backends.extend(labels.backups.iter().cloned().map(BackendSpec::Keys));
             if let Some(cause) = drop_invalid_floating(&mut spec) {
                 let fix = format!("correct it with `docker service update --label-add … {name}`");
                 self.problems.add_service(

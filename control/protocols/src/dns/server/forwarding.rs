@@ -134,7 +134,7 @@ impl Server {
                 self.close_query(query_id, &response);
                 self.reply_to_all(waiters, &response);
             }
-            UpstreamOutcome::Strange => self.counters.strange.add(1),
+            UpstreamOutcome::NotHttp => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),
             UpstreamOutcome::Truncated => self.retry_over_tcp(key),
             UpstreamOutcome::Simpler => self.send_upstream(query_id, Some(upstream)),

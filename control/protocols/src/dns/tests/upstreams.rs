@@ -10,7 +10,7 @@ use hickory_proto::rr::{RData, Record};
 
 use super::*;
 use crate::dns::QueryOutcome::{Begun, Crowded, Known, Waits};
-use crate::dns::UpstreamOutcome::{Over, Simpler, Strange, Truncated, Useless};
+use crate::dns::UpstreamOutcome::{NotHttp, Over, Simpler, Truncated, Useless};
 
 const ONE_SECOND: Duration = Duration::from_secs(1);
 const QUERY_NAME: &str = "a.example.";
@@ -101,9 +101,9 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     other_question.queries = query_message("b.example.", RecordType::A).queries;
     // A wrong question, a wrong transaction ID, and a query instead of a response.
     for message in [other_question, response(lookup.query_to(0), NoError), lookup.query_to(1)] {
-        assert_eq!(lookup.receive(1, &message), Strange);
+        assert_eq!(lookup.receive(1, &message), NotHttp);
     }
-    assert_eq!(lookup.forwarder.hear(1, 1, (&[7; 67], false), lookup.now), Strange);
+    assert_eq!(lookup.forwarder.hear(1, 1, (&[7; 67], false), lookup.now), NotHttp);
     let mut refusal = response(lookup.query_to(0), Refused);
     refusal.queries.clear();
     assert_eq!(lookup.receive(0, &refusal), Useless);
@@ -112,7 +112,7 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     let Over(waiters, answer) = lookup.receive(1, &reply) else { panic!("no answer") };
     assert_eq!((waiters, answer.answers[0].ttl), (vec![1, 2], 67));
     assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
-    assert_eq!(lookup.receive(0, &reply), Strange);
+    assert_eq!(lookup.receive(0, &reply), NotHttp);
 
     lookup.now += 66 * ONE_SECOND;
     let Known(3, answer) = lookup.submit("a.EXAMPLE.", 3) else { panic!("not cached") };
@@ -171,7 +171,7 @@ fn query_is_retried_without_edns_if_the_upstream_rejects_edns() {
         let mut refusal = response(lookup.query_to(0), code);
         refusal.edns = None;
         assert_eq!(lookup.receive(0, &refusal), Simpler);
-        assert_eq!(lookup.receive(0, &refusal), Strange, "a duplicate is ignored");
+        assert_eq!(lookup.receive(0, &refusal), NotHttp, "a duplicate is ignored");
         lookup.awaited_upstreams(2000);
         assert_eq!([0, 1].map(|upstream| lookup.query_to(upstream).edns.is_some()), [false, true]);
         assert_eq!(lookup.respond(1, code), Useless, "an error with EDNS is a real failure");

@@ -45,7 +45,7 @@ pub struct HealthWatch {
     /// The backends, each with whether it counts as up until its first check completes.
     pub targets: Vec<(Target, bool)>,
     /// The channel for the results.
-    pub findings: CheckResults,
+    pub(crate) findings: CheckResults,
 }
 
 impl HealthWatch {

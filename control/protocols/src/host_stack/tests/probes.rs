@@ -87,7 +87,7 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
         (tcp_check(), Backend::Silent, Some(CheckFailure::Silent)),
         (http_check(), Backend::Accepts("HTTP/1.1 204 No Content\r\n"), None),
         (http_check(), Backend::Accepts("HTTP/1.1 503 Later\r\n"), Some(CheckFailure::Status(503))),
-        (http_check(), Backend::Accepts("SSH-2.0-server"), Some(CheckFailure::Strange)),
+        (http_check(), Backend::Accepts("SSH-2.0-server"), Some(CheckFailure::NotHttp)),
         (http_check(), Backend::Accepts("HTTP"), Some(CheckFailure::Silent)),
         (http_check(), Backend::Refuses, Some(CheckFailure::Refused)),
     ];

@@ -49,7 +49,7 @@ impl MockKernel {
             device,
             gateway: gateway.map(ip),
             weight: 1,
-            standing: NextHopState::Usable,
+            state: NextHopState::Usable,
         };
         let hops = hops.iter().map(to_next_hop).collect();
         self.routes.insert(ip(to), Ok(Route { hops, ..Route::default() }));

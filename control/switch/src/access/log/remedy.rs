@@ -80,7 +80,10 @@ impl Remedy {
     pub(super) fn within(self, policy: &EffectivePolicy) -> Self {
         let is_unset =
             policy.endpoint.iter().chain(&policy.network).all(|p| p.filters_dns.is_none());
-        let enables_dns_filter = self.enables_dns_filter && is_unset && !policy.filters_dns();
+        let enables_dns_filter = self.enables_dns_filter
+            && is_unset
+            && !policy.filters_dns()
+            && !policy.allows_internet();
         Self { enables_dns_filter, ..self }
     }
 
@@ -141,8 +144,10 @@ mod tests {
             "is_outgoing": true, "from": { "kind": "container", "name": "a", "project": "shop" },
             "domains": [to["name"]], "to": to, "protocol": "tcp", "port": 445, "verdict": "denied",
         });
-        let mut policy = EffectivePolicy::default();
-        policy.endpoint = Some(Policy::of_endpoint(json!({ "acl": acl })).into());
+        let policy = EffectivePolicy {
+            endpoint: Some(Policy::of_endpoint(json!({ "acl": acl })).into()),
+            ..EffectivePolicy::default()
+        };
         let relation = &serde_json::from_value(relation).unwrap();
         Remedy::for_connection(relation, [10, 0, 0, 9].into(), &policy, None).unwrap().to_string()
     }
@@ -162,7 +167,8 @@ mod tests {
         ] {
             assert_eq!(remedy(to, acl), format!("`allow tcp to {subject} port 445`"));
         }
-        assert!(remedy(nas(), "allow any to @internet").ends_with("` with `dns_filter: false`"));
+        assert!(remedy(nas(), "allow any to 203.0.113.7").ends_with("` with `dns_filter: false`"));
+        assert!(!remedy(nas(), "allow any to @internet").contains("dns_filter"));
     }
 
     #[test]

@@ -15,8 +15,9 @@ use dataplane::ids::SegmentId;
 use model::access::Member;
 use model::check::PolicyOwner;
 use model::objects::{Change, Endpoint, Model, Network};
+use pipelines::tables::SegmentFlags;
 use pipelines::tables::policy::{Binding, Mode, Policy, Rules};
-use pipelines::tables::{Features, Role, Tables};
+use pipelines::tables::{Role, Tables};
 
 use crate::adjacency::PeerPaths;
 use sets::AddressSets;
@@ -172,11 +173,13 @@ impl<'a> Compiler<'a> {
 
 fn mark_identifying_networks(tables: &mut Tables, model: &Model) {
     for network in model.networks.values().filter(|network| network.publishes) {
-        let row = tables.port(network.host);
-        let bars =
-            row.bars.with(Features::IDENTIFIES_CLIENTS, model.identifies_clients(network.id));
-        if row.role != Role::Vacant && bars != row.bars {
-            tables.ports.row_mut(network.host.index()).bars = bars;
+        let Some(old) = tables.segment(network.id).filter(|row| row.host.is_some()) else {
+            continue;
+        };
+        let flags =
+            old.flags.with(SegmentFlags::IDENTIFIES_CLIENTS, model.identifies_clients(network.id));
+        if flags != old.flags {
+            tables.segments.row_mut(network.id.index()).flags = flags;
         }
     }
 }

@@ -46,7 +46,8 @@ fn service_tables_track_added_moved_and_removed_backends() {
     ];
     let mut switch = TestSwitch::new(0);
     for (step, (text, expected)) in (1..).zip(states) {
-        let (old_ring, old_revision) = (service_pointer(&switch.tables), switch.tables.served);
+        let (old_ring, old_revision) =
+            (service_pointer(&switch.tables), switch.tables.nat_generation);
         switch.apply_desired(&parse_desired(&text), step);
         let TestSwitch { inventory, tables } = &switch;
         let segment = inventory.objects().networks["web"].id;
@@ -60,12 +61,12 @@ fn service_tables_track_added_moved_and_removed_backends() {
         if step == 4 {
             assert_eq!(
                 (old_ring, old_revision),
-                (service_pointer(tables), tables.served),
+                (service_pointer(tables), tables.nat_generation),
                 "it is unaffected"
             );
         } else if step == 6 {
             assert_ne!(old_ring, service_pointer(tables), "a new weight rebuilds the ring");
-            assert!(old_revision < tables.served, "conntrack must be revalidated");
+            assert!(old_revision < tables.nat_generation, "conntrack must be revalidated");
         }
     }
 }

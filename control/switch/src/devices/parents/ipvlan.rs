@@ -7,7 +7,7 @@ use config::ParentKind;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
 use model::objects::{Model, Network};
-use netdev::ipvlan::{self, Station};
+use netdev::ipvlan::{self, IpvlanEndpoint};
 use netdev::netlink::{self, Link, Netlink};
 use pipelines::tables::trunk::Tagging;
 
@@ -15,14 +15,14 @@ use super::filters::Filters;
 
 /// The settings of one ipvlan filter: the parent device (only its ifindex and MAC address are set),
 /// and its endpoints' addresses.
-pub(super) type Translation = (Link, Vec<Station>);
+pub(super) type Translation = (Link, Vec<IpvlanEndpoint>);
 
 pub(super) fn update(filters: &mut Filters<Translation>, model: &Model) {
     const FAILURE_EFFECT: &str = "ipvlan endpoints send with their own MAC addresses";
     match desired_filters(model) {
         Ok(desired) => {
-            filters.apply(desired, FAILURE_EFFECT, |netlink, handle, (parent, stations)| {
-                ipvlan::attach(netlink, parent, handle, stations)
+            filters.apply(desired, FAILURE_EFFECT, |netlink, handle, (parent, endpoints)| {
+                ipvlan::attach(netlink, parent, handle, endpoints)
             })
         }
         Err(error) => tracing::error!(%error, "{FAILURE_EFFECT}"),
@@ -47,11 +47,11 @@ fn desired_filters(model: &Model) -> Result<BTreeMap<String, Translation>, netli
 }
 
 /// The MAC and IP addresses of a network's gateway and endpoints, for the ipvlan translation.
-fn mac_bindings(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<Station> {
+fn mac_bindings(model: &Model, network: &Network, tagging: Option<Tagging>) -> Vec<IpvlanEndpoint> {
     let vlan = network.vlan.filter(|vid| tagging == Some(Tagging::Tagged(*vid)));
     let to_entry = |mac, mut addresses: Vec<IpAddr>| {
         addresses.push(link_local(mac).into());
-        Station { vlan, mac, addresses }
+        IpvlanEndpoint { vlan, mac, addresses }
     };
     let probe_source = model.awaits_answers_on_ipvlan(network).then_some(IpAddr::from([0; 4]));
     let gateways = model.held_gateways(network).chain(probe_source);

@@ -60,7 +60,7 @@ impl ParentFdb<'_> {
             self.learn(key);
         }
         let side_of = |port| if port == self.uplink.id { Side::Lan } else { Side::Heddle };
-        let configured = self.tables.stations.find(key).map(side_of);
+        let configured = self.tables.static_macs.find(key).map(side_of);
         configured.or(heard.map(|heard| heard.side)).or_else(|| self.learned_port(key).map(side_of))
     }
 
@@ -71,7 +71,7 @@ impl ParentFdb<'_> {
     /// Learns an address on the parent, unless it is configured. The next pass repeats an attempt
     /// that fails, if the address is still in use.
     fn learn(&self, key: Key) {
-        if self.tables.stations.find(key).is_none() {
+        if self.tables.static_macs.find(key).is_none() {
             let entry = Entry { port: self.uplink.id, generation: self.uplink.generation };
             _ = self.table.learn(key, entry, self.now, self.tables.port(entry.port).mac_limit);
         }

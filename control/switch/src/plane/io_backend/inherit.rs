@@ -152,8 +152,8 @@ fn reason_to_keep(
 ) -> Result<Option<BackendReason>, IoBackendError> {
     let zero_copy = queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
     let is_underlay = matches!(request.frame_match, FrameMatch::Tunnels(..));
-    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing those sockets
-    // would lose packets.
+    // Inherited sockets stay even where a start would choose others, since replacing them would
+    // lose packets.
     Ok(match choose(&request.frame_match, request.link, || Ok(zero_copy || !is_underlay))? {
         (BackendKind::Xdp, why) => Some(why),
         (BackendKind::Sockets, BackendReason::Offload) => Some(BackendReason::Hardware),

@@ -96,7 +96,7 @@ fn needs_workers(port: &Port) -> bool {
             PortOwner::Endpoint(endpoint) => {
                 endpoint.spec.limits.egress.is_some() || endpoint.spec.limits.ingress.is_some()
             }
-            PortOwner::Uplink(_) => port.narrow.is_some(),
+            PortOwner::Uplink(_) => port.mtu_mismatch.is_some(),
             PortOwner::Underlay(_) => false,
         }
 }
@@ -118,14 +118,14 @@ fn attach_program(
         return Ok(device);
     }
     match &port.device {
-        Device::Driven { link, .. } if port.spec.is_guest() => {
+        Device::Socket { link, .. } if port.spec.is_guest() => {
             programs.attach_guest(&mut Netlink::open()?, link.index)?;
             Ok(DeviceId::parent(link.index))
         }
-        Device::Driven { link, .. } if hook == Hook::Parent => {
+        Device::Socket { link, .. } if hook == Hook::Parent => {
             parent::attach_parent(context, port.id(), link)
         }
-        Device::Driven { link, .. } => {
+        Device::Socket { link, .. } => {
             attach_to_veth(resources, programs, link)?;
             Ok(Some(DeviceId::private(link.index)))
         }

@@ -30,7 +30,7 @@ impl DeviceCheck<'_> {
     ) -> Option<String> {
         let fault = match device {
             Device::Memory(_) | Device::Waiting { .. } => return None,
-            Device::Tap { netns, .. } | Device::Driven { netns, .. }
+            Device::Tap { netns, .. } | Device::Socket { netns, .. }
                 if current_netns != Some(*netns) =>
             {
                 Some("its container is gone")
@@ -41,7 +41,7 @@ impl DeviceCheck<'_> {
             _ if offload.is_attached() && self.has_lost_vxlan_device() => {
                 Some("its VXLAN device was deleted")
             }
-            Device::Driven { link, drive, .. } => self.link_problem(link, drive),
+            Device::Socket { link, drive, .. } => self.link_problem(link, drive),
         };
         fault.map(str::to_owned).or_else(|| self.address_problem())
     }
@@ -50,7 +50,7 @@ impl DeviceCheck<'_> {
     /// is polled, as it sends no netlink event for that. heddle's veths, of which there may be
     /// hundreds, are checked only after an event.
     pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
-        let Device::Driven { link, drive, .. } = device else { return false };
+        let Device::Socket { link, drive, .. } = device else { return false };
         let may_have_changed =
             self.spec.host_device().is_some() || self.events.private_netns.concern(link.index);
         let netns = || self.spec.socket_netns(&self.plane.resources);

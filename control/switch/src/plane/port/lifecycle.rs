@@ -144,7 +144,7 @@ impl Port {
         events: &PortLinkEvents,
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
-        if let Device::Tap { netns, .. } | Device::Driven { netns, .. } = &self.device {
+        if let Device::Tap { netns, .. } | Device::Socket { netns, .. } = &self.device {
             self.is_abandoned =
                 current_netns != Some(*netns) && config::container::is_attachment(self.name());
         }
@@ -198,7 +198,7 @@ impl Port {
         self.closed_stats = self.sockets();
         let old_device =
             std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
-        let Device::Driven { link, drive: IoBackend::Xdp { program, fill, .. }, .. } = old_device
+        let Device::Socket { link, drive: IoBackend::Xdp { program, fill, .. }, .. } = old_device
         else {
             return Ok(());
         };
@@ -250,7 +250,7 @@ impl Port {
             session.remove();
         }
         match std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None)) {
-            Device::Driven { drive, .. } => self.stop_backend(plane, drive),
+            Device::Socket { drive, .. } => self.stop_backend(plane, drive),
             Device::Waiting { left, .. } => {
                 log_detach_error(self.name(), left.map_or(Ok(()), InheritedPins::remove));
             }
@@ -308,7 +308,7 @@ impl Port {
                 *netns = None;
                 Ok(())
             }
-            (Device::Driven { drive, .. }, PortSpec::Host(device)) => {
+            (Device::Socket { drive, .. }, PortSpec::Host(device)) => {
                 drive.set_frame_match(&device.matched_frames()).map_err(DeviceError::from)
             }
             (_, spec) => spec.reconfigure(&plane.resources),
@@ -321,11 +321,11 @@ impl Port {
     /// Compares the device's MTU with that of its networks, and logs changes.
     fn check_mtu(&mut self) {
         let mismatch = match (&self.device, self.spec.host_device()) {
-            (Device::Driven { link, .. }, Some(device)) => device.mtu_mismatch(link.mtu),
+            (Device::Socket { link, .. }, Some(device)) => device.mtu_mismatch(link.mtu),
             _ => None,
         };
-        let old_mismatch = std::mem::replace(&mut self.narrow, mismatch);
-        match &self.narrow {
+        let old_mismatch = std::mem::replace(&mut self.mtu_mismatch, mismatch);
+        match &self.mtu_mismatch {
             Some(mismatch) if old_mismatch.as_ref() != Some(mismatch) => {
                 tracing::warn!(port = self.name(), "{mismatch}");
             }
@@ -356,7 +356,7 @@ fn adopt_programs(port: &mut Port, plane: &Plane) -> Result<(), IoBackendError> 
     let id = port.id();
     let netns = port.spec.socket_netns(&plane.resources)?;
     match (&mut port.device, port.spec.frame_match()) {
-        (Device::Driven { link, drive, .. }, Some(frame_match)) => drive
+        (Device::Socket { link, drive, .. }, Some(frame_match)) => drive
             .adopt_programs(&OpenRequest::new(plane, id, &port.spec, &netns, link, frame_match)),
         _ => Ok(()),
     }

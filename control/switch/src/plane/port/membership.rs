@@ -42,7 +42,7 @@ impl Port {
 
     /// Asks the kernel whether the port's device has carrier.
     pub(super) fn has_carrier_now(&self, plane: &Plane) -> bool {
-        let Device::Driven { link, .. } = &self.device else { return false };
+        let Device::Socket { link, .. } = &self.device else { return false };
         let Ok(netns) = self.spec.socket_netns(&plane.resources) else { return false };
         let current = netns.within(|| Netlink::open()?.link_at(link.index));
         matches!(current, Ok(Ok(Some(link))) if link.carrier)

@@ -124,7 +124,7 @@ impl Port {
     }
 
     fn try_change_readers(&self, plane: &Plane, change: Change) -> Result<(), PortError> {
-        let (Device::Driven { link, .. }, Some(frames)) = (&self.device, self.spec.frame_match())
+        let (Device::Socket { link, .. }, Some(frames)) = (&self.device, self.spec.frame_match())
         else {
             return Ok(());
         };

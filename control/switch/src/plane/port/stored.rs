@@ -95,13 +95,13 @@ impl Port {
         let opened = io_backend::adopt_stored(&request, files, has_esp)?;
         queues.attach(opened.placements).ok()?;
         let adopted = self.spec.host_device().is_none();
-        Some(Device::Driven { link, netns, drive: opened.backend, adopted })
+        Some(Device::Socket { link, netns, drive: opened.backend, adopted })
     }
 
     fn key_of_open_queues(&self, plane: &Plane) -> Option<Key> {
         match &self.device {
             Device::Tap { netns, .. } => store_key(plane, &self.spec, *netns, false),
-            Device::Driven { netns, drive, .. } if !drive.is_xdp() => {
+            Device::Socket { netns, drive, .. } if !drive.is_xdp() => {
                 store_key(plane, &self.spec, *netns, drive.has_esp())
             }
             _ => None,

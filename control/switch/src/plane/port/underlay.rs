@@ -84,7 +84,7 @@ impl<'a> UnderlayPort<'a> {
         let id = self.port.id();
         let workers = self.plane.workers();
         let tunnels = self.port.spec.tunnels().filter(|tunnels| tunnels.has_esp);
-        let (Some(tunnels), Device::Driven { drive: IoBackend::Udp { esp, .. }, .. }) =
+        let (Some(tunnels), Device::Socket { drive: IoBackend::Udp { esp, .. }, .. }) =
             (tunnels, &mut self.port.device)
         else {
             return Ok(());
@@ -127,7 +127,7 @@ impl<'a> UnderlayPort<'a> {
     /// would lose packets if the device has none.
     pub(super) fn check_xdp_support(&mut self) {
         let port = &*self.port;
-        let Device::Driven { link, drive, .. } = &port.device else { return };
+        let Device::Socket { link, drive, .. } = &port.device else { return };
         let IoBackend::Udp { refused: None, .. } = drive else { return };
         let Some(frames) = port.spec.frame_match().filter(FrameMatch::has_dsr_ports) else {
             return;
@@ -171,7 +171,7 @@ impl<'a> UnderlayPort<'a> {
     ) -> Result<(), WorkerError> {
         let port = &mut *self.port;
         let plane = self.plane;
-        let Device::Driven { link, .. } = &port.device else { return Ok(()) };
+        let Device::Socket { link, .. } = &port.device else { return Ok(()) };
         let Some(frame_match) = port.spec.frame_match() else { return Ok(()) };
         let netns = port.spec.socket_netns(&plane.resources).map_err(IoBackendError::from);
         let result = netns.and_then(|netns| {
@@ -184,7 +184,7 @@ impl<'a> UnderlayPort<'a> {
                 return Ok(());
             }
         };
-        let Device::Driven { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
+        let Device::Socket { drive: active_backend, .. } = &mut port.device else { return Ok(()) };
         let old_backend = std::mem::replace(active_backend, backend);
         port.unstore_queues(plane);
         // Stop the old backend first, so that its queues receive no more packets while they are
@@ -209,7 +209,7 @@ impl<'a> UnderlayPort<'a> {
     /// The last failure to switch to AF_XDP; `None` unless the underlay uses UDP sockets.
     fn xdp_failure(&mut self) -> Option<&mut Option<XdpUnavailable>> {
         match &mut self.port.device {
-            Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => Some(refused),
+            Device::Socket { drive: IoBackend::Udp { refused, .. }, .. } => Some(refused),
             _ => None,
         }
     }
@@ -219,13 +219,13 @@ impl<'a> UnderlayPort<'a> {
 /// [`Port::has_pending_io_change`].
 pub(super) fn needs_other_backend(port: &Port) -> bool {
     match &port.device {
-        Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
+        Device::Socket { drive: IoBackend::Udp { refused, .. }, .. } => {
             has_dsr_ports(port) && refused.is_none()
         }
         // Ignore an unreachable peer while the link is down, as it is just after attaching XDP:
         // routes may then use other devices.
-        Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
-        Device::Driven { drive, .. } => {
+        Device::Socket { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
+        Device::Socket { drive, .. } => {
             *drive.reason() == BackendReason::Published && !has_dsr_ports(port)
         }
         _ => false,

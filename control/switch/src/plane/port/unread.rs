@@ -44,7 +44,7 @@ impl Port {
     }
 
     fn sample(&self, netlink: &mut Option<Netlink>) -> Option<Sample> {
-        let Device::Driven { link, .. } = &self.device else { return None };
+        let Device::Socket { link, .. } = &self.device else { return None };
         if !self.spec.is_guest() || !link.carrier {
             return None;
         }

@@ -33,7 +33,7 @@ impl SnatClients {
         nat: &Arc<conntrack::Table>,
         origin: Instant,
     ) {
-        *self.lock() = tables.exit.as_ref().map(|exit| Snat {
+        *self.lock() = tables.shared_link.as_ref().map(|exit| Snat {
             addresses: exit.addresses.clone(),
             table: Arc::clone(nat),
             vnis: tables.vnis.clone(),

@@ -10,8 +10,8 @@ use super::Fixture;
 use crate::netlink::Netlink;
 use crate::testing::wait_until;
 
-const MAC_RULE: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
-const OTHER_MAC_RULE: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
+const MAC_RULE: Rule = Rule::Mac(MacAddr([2, 0, 0, 0, 0, 1]));
+const OTHER_MAC_RULE: Rule = Rule::Mac(MacAddr([2, 0, 0, 0, 0, 2]));
 
 fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
     let fixture = Fixture::new();
@@ -192,8 +192,7 @@ fn rules_of_the_previous_process_apply_until_rules_are_changed() {
         new_program.set_rules([MAC_RULE, OTHER_MAC_RULE]).unwrap();
         new_program.remove_rule(&MAC_RULE).unwrap();
         assert_eq!((macs_in_map(&new_program), new_program.rules().len()), (1, 1));
-        let error =
-            new_program.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err().to_string();
+        let error = new_program.add_rule(Rule::Mac(MacAddr::BROADCAST)).unwrap_err().to_string();
         assert!(error.starts_with("cannot set the XDP rules of a0: ff:ff:ff"), "{error}");
         assert_eq!(macs_in_map(&new_program), 1);
         new_program.detach().unwrap();
@@ -205,7 +204,7 @@ fn maps_have_room_for_two_full_rule_sets_during_an_update() {
     crate::require_root!();
     with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.ifindex).unwrap();
-        let mac_rules = |from| (from..).take(MAX_MACS).map(MacAddr::from_u64).map(Rule::Station);
+        let mac_rules = |from| (from..).take(MAX_MACS).map(MacAddr::from_u64).map(Rule::Mac);
         program.set_rules(mac_rules(0)).unwrap();
         program.set_rules(mac_rules(1 << 20)).unwrap();
         let capacity = MapInfo::from_pin(program.pins.pin_path("stations")).unwrap().max_entries();

@@ -54,7 +54,7 @@ impl Oracle {
         if destination.is_group() {
             return Ok(Passed);
         }
-        if self.rules.contains(&Rule::Station(destination)) {
+        if self.rules.contains(&Rule::Mac(destination)) {
             return Ok(Redirected);
         }
         if !self.rules.iter().any(|rule| address_of(rule).is_some()) {
@@ -280,7 +280,7 @@ fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
 
 fn address_of(rule: &Rule) -> Option<IpAddr> {
     match *rule {
-        Rule::Station(_) | Rule::Vlan(_) => None,
+        Rule::Mac(_) | Rule::Vlan(_) => None,
         Rule::Ports { address, .. } | Rule::Vxlan { address, .. } | Rule::Esp { address, .. } => {
             Some(address)
         }

@@ -125,8 +125,8 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
 fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
     crate::require_root!();
     let rule_pool = vec![
-        Rule::Station(ENDPOINT_MAC),
-        Rule::Station(MacAddr([2, 0, 0, 0, 0, 7])),
+        Rule::Mac(ENDPOINT_MAC),
+        Rule::Mac(MacAddr([2, 0, 0, 0, 0, 7])),
         port_rule(0, Transport::Udp, 53, 53),
         port_rule(0, Transport::Tcp, 2040, 2060),
         port_rule(1, Transport::Tcp, 2040, 2060),
@@ -164,7 +164,7 @@ fn xdp_program_matches_the_reference_model_for_random_frames_and_rules() {
 #[test]
 fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
     crate::require_root!();
-    let mut xdp = Classifier::with_rules(&[Rule::Station(ENDPOINT_MAC)]);
+    let mut xdp = Classifier::with_rules(&[Rule::Mac(ENDPOINT_MAC)]);
     for tags in [vec![], vec![(0x8100, 42)], vec![(0x88a8, 7), (0x8100, 42), (0x8100, 1)]] {
         let to = |destination| FrameSpec { destination, tags: tags.clone(), ..vxlan_frame(0, 7) };
         assert!(xdp.redirects(&to(ENDPOINT_MAC)));

@@ -32,16 +32,16 @@ fn swarm_service(name: &str, network: &str) -> ServiceDefinition {
 }
 
 fn put(service: ServiceDefinition, expected: Option<u64>) -> AllocRequest {
-    CatalogChange::PutService { service, expected }.to_request()
+    CatalogChange::PutService { service, expected }.into_request()
 }
 
 fn remove_service(name: &str, expected: u64) -> AllocRequest {
-    CatalogChange::RemoveService { name: name.to_owned(), expected }.to_request()
+    CatalogChange::RemoveService { name: name.to_owned(), expected }.into_request()
 }
 
 fn update_network(name: &str, settings: &Value) -> AllocRequest {
     let settings = settings.to_string();
-    CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected: None }.to_request()
+    CatalogChange::UpdateNetwork { name: name.to_owned(), settings, expected: None }.into_request()
 }
 
 fn remove_network(name: &str) -> AllocRequest {
@@ -49,7 +49,7 @@ fn remove_network(name: &str) -> AllocRequest {
 }
 
 fn set_managers_only(managers_only: bool) -> AllocRequest {
-    CatalogChange::Configure(ClusterSettings { managers_only }).to_request()
+    CatalogChange::Configure(ClusterSettings { managers_only }).into_request()
 }
 
 fn find_revision(view: &View, name: &str) -> Option<u64> {

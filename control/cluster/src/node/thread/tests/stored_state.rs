@@ -75,19 +75,25 @@ fn managers_reject_oversized_allocation_requests() {
     let [mut manager, worker] = form_cluster(22);
     let directory = worker.stop();
     let address = manager.node_info(22).address;
-    let send_batch = |asks| {
+    let send_batch = |requests| {
         let session = Session { generation: 67, start: 0 };
-        let request =
-            Request { host: load_credentials(&directory).admission.host, session, serial: 1, asks };
+        let request = Request {
+            host: load_credentials(&directory).admission.host,
+            session,
+            serial: 1,
+            requests,
+        };
         call_as_member::<Reply>(directory.path(), address, ALLOCATE_PATH, &request)
     };
-    for asks in [
+    for requests in [
         vec![publish(None, "web", &"x".repeat(1 << 20))],
         vec![AllocRequest::Attend { networks: (0..100_000).collect() }],
         vec![AllocRequest::Review; 2],
         vec![lease_request(); 67],
     ] {
-        let Err(RpcError::Refused(reason)) = send_batch(asks) else { panic!("it was not refused") };
+        let Err(RpcError::Refused(reason)) = send_batch(requests) else {
+            panic!("it was not refused")
+        };
         assert!(reason.contains("cluster's limits"), "{reason}");
     }
     send_batch(vec![publish(None, "web", "web")]).unwrap();

@@ -14,7 +14,7 @@ const AUTO: Setup =
 const AF_XDP: Setup = Setup { io: "af_xdp", ..AUTO };
 const AF_PACKET: Setup = Setup { io: "af_packet", ..AUTO };
 
-/// The keys with which versions before 0.5.0 switch between cards.
+/// The keys that switch between cards without `lan`.
 const WITHOUT_LAN_KEY: Setup = Setup {
     port_keys: "allocate = false",
     network_keys: "anti_spoof = false\nmulticast_snooping = false",

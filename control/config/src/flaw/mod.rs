@@ -1,7 +1,9 @@
 //! Settings that parse, and that heddle cannot enforce as they are written.
 //!
 //! Every way in refuses a flaw. A host that already has one, in its file or in a stored object,
-//! still starts, and enforces a stricter setting in its place.
+//! still starts. It enforces a stricter setting where there is one, and its status names the flaw.
+
+mod settings;
 
 use std::fmt::Display;
 
@@ -9,6 +11,7 @@ use crate::document::Path;
 use crate::document::report::{Kind, Problem};
 use crate::network::NetworkConfig;
 use crate::policy::{AccessRule, Direction, Policy, Scope, Subject, Zone};
+pub use settings::{KeyFlaw, Surroundings};
 
 /// The names that people write for a class of addresses, and the subjects that they mean.
 const CLASSES: [(&str, &str); 7] = [
