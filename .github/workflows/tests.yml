@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 120
     # The tests need Debian, and root with all capabilities. The image has the `rust-version` of Cargo.toml.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v5
