@@ -113,9 +113,9 @@ pub fn next_version_heddle() -> PathBuf {
 }
 
 fn built_binary(name: &str) -> PathBuf {
-    // The test executable is target/PROFILE/deps/TEST.
+    // The test executable is target/PROFILE/build/PACKAGE/HASH/out/TEST.
     let test = std::env::current_exe().expect("the path of the test executable");
-    test.ancestors().nth(2).expect("a target directory").join(name)
+    test.ancestors().nth(5).expect("a target directory").join(name)
 }
 
 /// The number in an environment variable, or `default` if the variable is not set.

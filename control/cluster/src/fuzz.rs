@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
@@ -27,6 +25,7 @@ use crate::node::admission::{Admission, JoinRequest};
 use crate::node::rpc_handler::validate_member;
 use crate::pki::certificate::{Authority, HostClaims, der};
 use crate::raft::snapshot_transfer::{Chunk, SnapshotMessage};
+use crate::raft::transport::AppendResponse;
 use crate::raft::types::RaftTypes;
 use crate::raft::view::{Revision, View};
 use crate::records::replica::{ReplicaStore, SyncResponse};
@@ -113,9 +112,9 @@ pub fn serve(script: &str) {
         round_trip::<Reply>(line);
         round_trip::<ErrorResponse>(line);
         round_trip::<Vec<Usage>>(line);
-        round_trip::<AppendEntriesResponse<HostId>>(line);
-        round_trip::<VoteResponse<HostId>>(line);
-        round_trip::<SnapshotResponse<HostId>>(line);
+        round_trip::<AppendResponse>(line);
+        round_trip::<VoteResponse<RaftTypes>>(line);
+        round_trip::<SnapshotResponse<RaftTypes>>(line);
         // Any member can sign arbitrary records of its own, so the record decoder must handle any
         // input.
         if let Some((item, text)) = round_trip::<Item>(line).zip(round_trip::<Box<RawValue>>(line))
@@ -128,7 +127,7 @@ pub fn serve(script: &str) {
             }
         }
         round_trip::<AppendEntriesRequest<RaftTypes>>(line);
-        round_trip::<VoteRequest<HostId>>(line);
+        round_trip::<VoteRequest<RaftTypes>>(line);
         round_trip::<SnapshotMessage>(line);
         round_trip::<Chunk>(line);
     }

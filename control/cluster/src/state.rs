@@ -32,8 +32,9 @@ const MAX_OPERATIONS_PER_REQUEST: usize = 64;
 /// The `host` of a request that the leader makes itself. No member has this ID.
 const LEADER_PSEUDO_ID: HostId = HostId(0);
 
-/// An entry of the Raft log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// An entry of the Raft log. `Display`, which openraft logs, leaves out the operation's secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("a command at {time:?}")]
 pub struct Command {
     /// The leader's Unix time.
     pub time: Duration,

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use serde::Serialize;
 use tokio::sync::Notify;
@@ -163,7 +163,7 @@ struct SimulatedTransport {
 
 impl SyncTransport for SimulatedTransport {
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
-        let latency = || sleep(Duration::from_micros(Random.gen_range(100..20_000)));
+        let latency = || sleep(Duration::from_micros(Random.random_range(100..20_000)));
         latency().await;
         self.is_connected().then_some(())?;
         let (replica, end) = {
@@ -185,7 +185,7 @@ impl SyncTransport for SimulatedTransport {
 
 impl SimulatedTransport {
     fn should_inject_fault(&self) -> bool {
-        Random.gen_range(0..1_000) < self.world.faults_per_thousand.get()
+        Random.random_range(0..1_000) < self.world.faults_per_thousand.get()
     }
 
     /// Occasionally replaces the response with the previous one, or adds a record set with a forged
@@ -271,7 +271,7 @@ impl World {
         for host in to_notify {
             let world = Rc::clone(self);
             spawn_local(async move {
-                sleep(Duration::from_millis(Random.gen_range(1..300))).await;
+                sleep(Duration::from_millis(Random.random_range(1..300))).await;
                 world.deliver_view(host);
             });
         }
@@ -321,7 +321,7 @@ impl World {
         while started.elapsed() < time {
             sleep(Duration::from_secs(1) / u32::try_from(scenario.changes_per_second).unwrap())
                 .await;
-            if Random.gen_range(0..100) < scenario.network_change_percent {
+            if Random.random_range(0..100) < scenario.network_change_percent {
                 self.change_networks()
             } else {
                 self.change_endpoint()
@@ -331,15 +331,15 @@ impl World {
 
     /// Adds, changes or removes an endpoint of a random host.
     fn change_endpoint(self: &Rc<Self>) {
-        let host = HostId(Random.gen_range(1..=self.scenario.hosts));
+        let host = HostId(Random.random_range(1..=self.scenario.hosts));
         let mut state = self.hosts[&host].borrow_mut();
-        match (Random.gen_range(0..3), state.endpoints.keys().choose(&mut Random).cloned()) {
+        match (Random.random_range(0..3), state.endpoints.keys().choose(&mut Random).cloned()) {
             (0, Some(key)) => _ = state.endpoints.remove(&key),
             (1, Some(key)) => {
                 let (number, _) = state.endpoints[&key];
                 state.endpoints.insert(key, (number + 1, Instant::now()));
             }
-            _ => state.add_endpoint(Random.r#gen()),
+            _ => state.add_endpoint(Random.random()),
         }
         drop(state);
         self.publish(host);
@@ -347,14 +347,14 @@ impl World {
 
     /// Moves a random host to other networks, and sometimes restarts it.
     fn change_networks(self: &Rc<Self>) {
-        let host = HostId(Random.gen_range(1..=self.scenario.hosts));
+        let host = HostId(Random.random_range(1..=self.scenario.hosts));
         let (networks, mut state) =
             (random_networks(self.scenario), self.hosts[&host].borrow_mut());
         state.endpoints.retain(|(vni, _), _| networks.contains(vni));
         (state.networks, state.networks_changed_at) = (networks, Some(Instant::now()));
         state.seen_removed.clear();
         drop(state);
-        if Random.r#gen() {
+        if Random.random() {
             self.restart_host(host);
         } else {
             self.publish(host);
@@ -386,7 +386,7 @@ fn added_in<'r>(new: &'r Records, old: &'r Records) -> impl Iterator<Item = &'r 
 }
 
 fn random_networks(Scenario { networks, networks_per_host, .. }: Scenario) -> BTreeSet<u32> {
-    (0..networks).choose_multiple(&mut Random, networks_per_host).into_iter().collect()
+    (0..networks).sample(&mut Random, networks_per_host).into_iter().collect()
 }
 
 /// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per
@@ -412,7 +412,10 @@ fn simulate(seed: u64, scenario: Scenario) -> (Duration, usize) {
         world.check_records();
         let mut delays = world.delays.take();
         delays.sort_unstable();
-        world.partitioned.borrow_mut().extend(hosts.iter().filter(|_| Random.gen_range(0..3) == 0));
+        world
+            .partitioned
+            .borrow_mut()
+            .extend(hosts.iter().filter(|_| Random.random_range(0..3) == 0));
         world.run_changes(scenario.time / 3).await;
         world.partitioned.take();
         sleep(SETTLE_TIME).await;

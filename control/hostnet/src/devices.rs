@@ -97,7 +97,7 @@ impl Devices {
             let outcome =
                 self.configure_device(&mut netlink, device, link, &current_ips, is_new, has_rules);
             // The counts are outdated if the device's addresses have just changed.
-            let counts = Some(&route_counts).filter(|_| !is_new);
+            let counts = (!is_new).then_some(&route_counts);
             let outcome =
                 outcome.and_then(|()| add_routes(&mut netlink, device, link.index, counts));
             self.applied

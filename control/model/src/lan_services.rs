@@ -160,7 +160,7 @@ impl Model {
         let BackendTarget::Address(address, own_port) = *backend else { return None };
         let path = self.external_path(service, backend)?.ok()?;
         let socket = (address, own_port.unwrap_or(port)).into();
-        Some((socket, path.mac()?)).filter(|_| address.is_ipv4() == is_ipv4)
+        (address.is_ipv4() == is_ipv4).then_some((socket, path.mac()?))
     }
 
     /// Why an explicit VIP can serve no client, and what to do: all backends are addresses of the

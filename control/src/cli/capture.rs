@@ -16,6 +16,7 @@ use diagnostics::trace::FrameSummary;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionOption;
 use pcap_file::pcapng::blocks::interface_statistics::InterfaceStatisticsOption;
+use pcap_file::pcapng::blocks::opt_common::CommonOption::Comment;
 use pcap_file::pcapng::{Block, PcapNgParser};
 
 use super::args::Capture;
@@ -164,7 +165,7 @@ impl BlockReader {
                 for option in &statistics.options {
                     match option {
                         InterfaceStatisticsOption::IsbIfDrop(missed) => self.missed_count += missed,
-                        InterfaceStatisticsOption::Comment(text) => {
+                        InterfaceStatisticsOption::Common(Comment(text)) => {
                             self.comments.push(text.to_string());
                         }
                         _ => {}
@@ -210,7 +211,7 @@ fn summary_line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
     for option in &frame.options {
         match option {
             EnhancedPacketOption::Flags(flags) if flags & 3 == 2 => direction = "out",
-            EnhancedPacketOption::Comment(text) => comments.push_str(&format!("; {text}")),
+            EnhancedPacketOption::Common(Comment(text)) => comments.push_str(&format!("; {text}")),
             _ => {}
         }
     }
@@ -282,7 +283,7 @@ mod tests {
             data: Cow::Owned(bytes),
             options: vec![
                 EnhancedPacketOption::Flags(1),
-                EnhancedPacketOption::Comment(Cow::Borrowed(comment)),
+                EnhancedPacketOption::Common(Comment(Cow::Borrowed(comment))),
             ],
         };
         let expected = "22:13:20.000000067 web-1 in, 311 bytes: 02:02:02:02:02:02 > \

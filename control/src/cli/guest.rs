@@ -24,7 +24,7 @@ const RANDOM_MAC_PREFIX: u8 = 0x0a;
 #[derive(Debug, Subcommand)]
 pub(super) enum GuestCommand {
     /// Create a guest's port with its TAP or vhost-user socket, and print what its hypervisor needs.
-    #[command(mut_arg("kind", hide), mut_arg("io", hide), mut_arg("netns", hide))]
+    #[command(mut_args(hide_device_flags))]
     Create {
         #[command(flatten)]
         output: Output,
@@ -73,8 +73,9 @@ struct NetworkKeys {
     parent: Option<String>,
 }
 
-fn hide(flag: clap::Arg) -> clap::Arg {
-    flag.hide(true)
+/// Hides the endpoint flags that a guest has no use for.
+fn hide_device_flags(flag: clap::Arg) -> clap::Arg {
+    if matches!(flag.get_id().as_str(), "kind" | "io" | "netns") { flag.hide(true) } else { flag }
 }
 
 pub(super) fn run(client: &Client, command: GuestCommand) -> Result<(), Failure> {

@@ -290,7 +290,13 @@ impl<'a> Request<'a> {
         let mut words = vec![0; 3 + feature_count as usize * (ETH_GSTRING_LEN / 4)];
         words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count]);
         self.ioctl_command("read the feature names of", &mut words)?;
-        Ok(words[3..].as_bytes().chunks_exact(ETH_GSTRING_LEN).map(decode_name).collect())
+        Ok(words[3..]
+            .as_bytes()
+            .as_chunks::<ETH_GSTRING_LEN>()
+            .0
+            .iter()
+            .map(|name| decode_name(name))
+            .collect())
     }
 
     /// Runs a command. The kernel writes its result into `words`.

@@ -1,7 +1,7 @@
 //! Bar charts of the HTML report: one bar per system under test, with its range, target and
 //! reference value.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::number::number;
 use super::{Better, Document, Figure, HEDDLE, group_by};
@@ -28,7 +28,7 @@ impl<'a> BarChart<'a> {
     }
 
     /// Renders the chart. `class` returns the CSS class for the colour of a system under test.
-    pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
+    pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Html {
         let values = self.groups.iter().flatten().copied().flat_map(plotted_values);
         let scale_max = values.fold(f64::MIN_POSITIVE, f64::max);
         let css_percent =
@@ -82,7 +82,7 @@ fn draw_bar(
     figure: &Figure,
     workload_figures: &[&Figure],
     percent: &impl Fn(f64) -> String,
-) -> Markup {
+) -> Html {
     let spread = figure.spread().filter(|_| figure.disturbed.is_none());
     let is_heddle = figure.key.subject == HEDDLE;
     let markers = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target_value);

@@ -1,6 +1,6 @@
 //! Renders a report as one self-contained HTML page, without scripts, fonts or network access.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::bars::BarChart;
 use super::pair::{HEADINGS, Pair};
@@ -33,7 +33,7 @@ impl Document {
     }
 
     /// A page that has the report's command and origin above `content`.
-    fn page(&self, content: &Markup) -> String {
+    fn page(&self, content: &Html) -> String {
         let Self { command, origin, seconds, .. } = self;
         let title = format!("heddle {}", command.join(" "));
         page(
@@ -46,7 +46,7 @@ impl Document {
         )
     }
 
-    fn render_section(&self, table: &str, systems: &SystemNames<'_>) -> Markup {
+    fn render_section(&self, table: &str, systems: &SystemNames<'_>) -> Html {
         html! {
             section {
                 h2 { (table) }
@@ -69,7 +69,7 @@ impl Document {
 }
 
 /// A page with the common style, to which `css` adds.
-pub(crate) fn page(title: &str, css: &str, content: &Markup) -> String {
+pub(crate) fn page(title: &str, css: &str, content: &Html) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -77,7 +77,7 @@ pub(crate) fn page(title: &str, css: &str, content: &Markup) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) }
-                style { (PreEscaped(PAGE_CSS)) (PreEscaped(css)) }
+                style { (Html::from_already_escaped([PAGE_CSS, css].concat())) }
             }
             body {
                 h1 { (title) }
@@ -88,7 +88,7 @@ pub(crate) fn page(title: &str, css: &str, content: &Markup) -> String {
     page.into_string()
 }
 
-fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Markup {
+fn draw_plot(curve: &[&Figure], systems: &SystemNames<'_>) -> Html {
     let [first, ..] = curve else { return html! {} };
     let plot_line = |subject: &&'_ str| {
         let figures: Vec<&Figure> =
@@ -125,7 +125,7 @@ impl<'a> SystemNames<'a> {
 }
 
 /// Renders a table without its empty columns, collapsed if it is long.
-fn render_table(pairs: &[Pair<'_>]) -> Markup {
+fn render_table(pairs: &[Pair<'_>]) -> Html {
     let rows: Vec<_> = pairs.iter().copied().map(Pair::cells).collect();
     let columns: Vec<usize> = (0..HEADINGS.len())
         .filter(|&column| rows.iter().any(|row| !row[column].is_empty()))

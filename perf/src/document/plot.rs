@@ -3,7 +3,7 @@
 
 use std::iter;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::number::{axis_label, format_spread};
 use super::{Figure, PERCENTILE};
@@ -76,16 +76,16 @@ impl<'a> Line<'a> {
 
 impl Plot<'_> {
     /// Renders the plot with its caption, and a legend if it has several lines.
-    pub(crate) fn figure(&self, caption: &str, detail: &str) -> Markup {
+    pub(crate) fn figure(&self, caption: &str, detail: &str) -> Html {
         self.figure_of(NARROW_WIDTH, caption, detail)
     }
 
     /// As [`Plot::figure`], for the whole width of a page.
-    pub(crate) fn wide_figure(&self, caption: &str, detail: &str) -> Markup {
+    pub(crate) fn wide_figure(&self, caption: &str, detail: &str) -> Html {
         self.figure_of(WIDE_WIDTH, caption, detail)
     }
 
-    fn figure_of(&self, width: f64, caption: &str, detail: &str) -> Markup {
+    fn figure_of(&self, width: f64, caption: &str, detail: &str) -> Html {
         html! {
             figure.plot {
                 figcaption { (caption) small { (detail) } }
@@ -98,7 +98,7 @@ impl Plot<'_> {
     }
 
     /// Renders the SVG, or a note if there are no points.
-    fn draw(&self, width: f64) -> Markup {
+    fn draw(&self, width: f64) -> Html {
         let right = width - RIGHT_MARGIN;
         let points = || self.lines.iter().flat_map(|line| &line.points);
         let values = points().flat_map(|(_, values)| [values.low, values.high]);
@@ -140,7 +140,7 @@ impl Plot<'_> {
         }
     }
 
-    fn line(&self, line: &Line<'_>, x: &impl Fn(f64) -> f64, y: &impl Fn(f64) -> f64) -> Markup {
+    fn line(&self, line: &Line<'_>, x: &impl Fn(f64) -> f64, y: &impl Fn(f64) -> f64) -> Html {
         let svg_point = |(position, values): &(f64, Spread)| {
             format!("{},{}", round_to_tenth(x(*position)), round_to_tenth(y(values.median)))
         };

@@ -3,7 +3,7 @@
 //! Each table is a grid of panels with a common logarithmic axis. A workload named `PANEL: ROW` is
 //! drawn in that panel and row. Any other is a row in the panel of its baseline.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 use super::number::axis_label;
 use super::plot::{Scale, round_to_tenth, ticks};
@@ -66,7 +66,7 @@ impl Document {
             svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height)
                 viewBox={ "0 0 " (width) " " (height) } role="img" {
                 title { "heddle " (self.command.join(" ")) }
-                style { (PreEscaped(CHART_CSS)) }
+                style { (Html::from_already_escaped_const(CHART_CSS)) }
                 rect.paper width=(width) height=(height) rx="8" {}
                 @for drawing in drawings { (drawing) }
                 text.note x=(MARGIN) y=(bottom + 4.0) { (LEGEND) }
@@ -125,7 +125,7 @@ impl Grid<'_> {
         (self.rows().len() as f64 + 3.5) * ROW_HEIGHT
     }
 
-    fn draw(&self) -> Markup {
+    fn draw(&self) -> Html {
         let rows = self.rows();
         let row_y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
         let (top, bottom) = (2.0 * ROW_HEIGHT, row_y(rows.len()) - ROW_HEIGHT / 2.0);

@@ -247,10 +247,10 @@ pub(crate) fn encode_pcap(
     let mut writer = PcapWriter::new(Vec::new()).map_err(io::Error::other)?;
     for (time, frame) in frames {
         let length = u32::try_from(frame.as_ref().len()).map_err(io::Error::other)?;
-        let record = PcapPacket::new(time, length, frame.as_ref());
+        let record = PcapPacket::new(time, length, frame.as_ref()).map_err(io::Error::other)?;
         writer.write_packet(&record).map_err(io::Error::other)?;
     }
-    Ok(writer.into_writer())
+    Ok(writer.into_inner())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::tables::Table;
 use super::{LATENCY_NAMES, Report, Row};
@@ -48,7 +48,7 @@ impl Report {
         )
     }
 
-    fn throughput_plot(&self) -> Markup {
+    fn throughput_plot(&self) -> Html {
         let lines = vec![
             self.line_by_size(0, "measured", |row| Some(row.throughput.per_second() / 1e6)),
             self.line_by_size(1, "line rate", |row| Some(row.line_rate? / 1e6)),
@@ -57,7 +57,7 @@ impl Report {
         plot.wide_figure("throughput, Mpps", &self.procedure.protocol)
     }
 
-    fn latency_plot(&self) -> Markup {
+    fn latency_plot(&self) -> Html {
         let line =
             |(index, name)| self.line_by_size(index, name, |row| Some(row.latencies()?[index]));
         let lines = LATENCY_NAMES.into_iter().enumerate().map(line).collect();
@@ -66,7 +66,7 @@ impl Report {
     }
 
     /// The horizontal axis is relative to the line rate, if that is known.
-    fn loss_plot(&self) -> Markup {
+    fn loss_plot(&self) -> Html {
         let names = Vec::from_iter(self.rows.iter().map(|row| format!("{} bytes", row.frame_size)));
         let rows = self.rows.iter().zip(&names).enumerate();
         let lines = rows.map(|(index, (row, name))| Line::through(name, index, row.loss_points()));
@@ -98,7 +98,7 @@ impl Row {
     }
 }
 
-fn render_table(table: &Table) -> Markup {
+fn render_table(table: &Table) -> Html {
     html! {
         div.wide {
             table {

@@ -87,7 +87,7 @@ fn conforms(due_ns: &AtomicU64, interval_ns: u64, tolerance_ns: u64, now: Nanos)
     };
     // `fetch_update` retries if another worker's frame came first, so both are counted.
     probe::is_probing()
-        || due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_due).is_ok()
+        || due_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, advance_due).is_ok()
 }
 
 #[cfg(test)]

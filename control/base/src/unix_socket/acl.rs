@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn acl_entries_are_sorted_deduplicated_and_include_a_mask() {
         let acl = encode(&[9, 7, 9], &[8]);
-        let tags: Vec<u8> = acl[4..].chunks_exact(8).map(|entry| entry[0]).collect();
+        let tags: Vec<u8> = acl[4..].as_chunks::<8>().0.iter().map(|entry| entry[0]).collect();
         assert_eq!(tags, [1, 2, 2, 4, 8, 16, 32]);
         assert_eq!(acl[12..20], [2, 0, 6, 0, 7, 0, 0, 0]);
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::tests::SECOND;
 use super::*;
@@ -55,7 +55,7 @@ impl World {
         let ids: BTreeSet<_> = (1..=host_count).map(HostId).collect();
         for &id in &ids {
             // The hosts start at different times.
-            let start_time = Duration::from_micros(Random.gen_range(0..200_000));
+            let start_time = Duration::from_micros(Random.random_range(0..200_000));
             let mut detector = Detector::new(id, FIRST_BOOT_EPOCH, start_time);
             detector.set_members(&ids, start_time);
             // In a large cluster, the last three hosts stand in for the managers, which probe less
@@ -142,8 +142,8 @@ impl World {
             let is_path_blocked = self.isolated_hosts.contains(&id)
                 != self.isolated_hosts.contains(&to)
                 || self.broken_path == Some((id, to));
-            if !is_path_blocked && Random.gen_range(0..1_000) >= self.loss_per_mille {
-                let latency = Duration::from_micros(Random.gen_range(LATENCY_US));
+            if !is_path_blocked && Random.random_range(0..1_000) >= self.loss_per_mille {
+                let latency = Duration::from_micros(Random.random_range(LATENCY_US));
                 self.schedule(self.now + latency, Event::Arrival(to, message));
             }
         }
@@ -179,7 +179,7 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
         let mut world = World::new(run, host_count, 10);
         world.advance(SECOND);
         let stop_times = (1..=dead_count).map(HostId).map(|id| {
-            world.advance(Duration::from_micros(Random.gen_range(0..400_000)));
+            world.advance(Duration::from_micros(Random.random_range(0..400_000)));
             world.stall_host(id, Duration::MAX);
             (id, world.now)
         });
@@ -246,7 +246,7 @@ fn host_that_stalls_for_two_seconds_is_not_declared_dead() {
     for (hosts, runs) in [(2, 100), (3, 100), (12, 90), (19, 10)] {
         for run in 0..runs {
             let mut world = World::new(run, hosts, 10);
-            world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
+            world.advance(SECOND + Duration::from_micros(Random.random_range(0..400_000)));
             world.stall_host(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
@@ -264,7 +264,7 @@ fn host_partitioned_for_two_seconds_is_not_declared_dead() {
     for hosts in [2, 3, 12] {
         for run in seeds(100) {
             let mut world = World::new(run, hosts, 10);
-            world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
+            world.advance(SECOND + Duration::from_micros(Random.random_range(0..400_000)));
             world.isolated_hosts.insert(HostId(1));
             world.advance(2 * SECOND);
             world.isolated_hosts.clear();
@@ -311,10 +311,13 @@ fn cpu_starved_hosts_are_not_declared_dead() {
         // Two hosts are starved of CPU, and the others stall occasionally.
         for _ in 0..600 {
             world.advance(Duration::from_millis(100));
-            let id =
-                if Random.r#gen() { 1 + Random.gen_range(0..2) } else { Random.gen_range(1..=12) };
+            let id = if Random.random() {
+                1 + Random.random_range(0..2)
+            } else {
+                Random.random_range(1..=12)
+            };
             if world.hosts[&HostId(id)].stalled_until <= world.now {
-                world.stall_host(HostId(id), Duration::from_millis(Random.gen_range(0..1_500)));
+                world.stall_host(HostId(id), Duration::from_millis(Random.random_range(0..1_500)));
             }
         }
         assert!(world.has_no_false_deaths(), "seed {run}");

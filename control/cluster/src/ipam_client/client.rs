@@ -12,7 +12,7 @@ use std::mem::replace;
 use std::rc::Rc;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use thiserror::Error;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;

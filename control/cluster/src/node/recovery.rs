@@ -93,14 +93,14 @@ impl StagedRecovery {
 }
 
 /// The replicated state that results from replaying this host's whole Raft log.
-pub(crate) async fn replay_log(node: &NodeState) -> Result<State, MaintenanceError> {
+pub(crate) fn replay_log(node: &NodeState) -> Result<State, MaintenanceError> {
     let path = node.resources.directory.join(FILE_NAME);
     let log = match node.handler.manager() {
         Some(manager) => manager.machine.log.clone(),
         None if path.exists() => LogStore::open(&path)?,
         None => return Err(MaintenanceError::NoLog),
     };
-    Ok(restart::replay(&log).await?)
+    Ok(restart::replay(&log)?)
 }
 
 /// Queries the members before a recovery. It presents a manager certificate of the old epoch, so

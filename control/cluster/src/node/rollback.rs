@@ -107,7 +107,7 @@ pub(crate) async fn find_lost_revision(
     if statuses.is_empty() {
         return Ok(None);
     }
-    let key = required_key(&restart::replay(log).await?.roster);
+    let key = required_key(&restart::replay(log)?.roster);
     for (host, status) in statuses {
         let claim = RevisionClaim { host, address: members[&host], revision: status.revision };
         let revision = claim.verify(member_rpc, key.as_ref()).await;

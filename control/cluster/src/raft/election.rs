@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use openraft::{BasicNode, ServerState};
-use rand::Rng;
+use openraft::rt::WatchReceiver;
+use openraft::{BasicNode, Instant as _, ServerState};
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -49,7 +50,7 @@ struct Leadership {
 impl Manager {
     /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails.
     pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
-        let mut election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
+        let mut election_timeout = Random.random_range(FORCED_ELECTION_TIMEOUT);
         while let Some(Leadership { is_leader, leader, heartbeat_age }) = self.leadership().await {
             let sleep_time = if is_leader {
                 self.send_heartbeats().await;
@@ -57,7 +58,7 @@ impl Manager {
             } else if heartbeat_age <= LEADER_LEASE {
                 // While there is no leader the sleep is capped, so that this manager sends its
                 // first heartbeat in time if it is elected.
-                let lease_left = LEADER_LEASE - heartbeat_age + Random.gen_range(PRE_VOTE_DELAY);
+                let lease_left = LEADER_LEASE - heartbeat_age + Random.random_range(PRE_VOTE_DELAY);
                 if leader.is_some() { lease_left } else { lease_left.min(RPC_TIMEOUT) }
             } else {
                 let may_elect =
@@ -65,10 +66,10 @@ impl Manager {
                 // A heartbeat may have arrived during the pre-vote.
                 let is_still_idle = |current: Leadership| current.heartbeat_age >= heartbeat_age;
                 if may_elect && self.leadership().await.is_some_and(is_still_idle) {
-                    let _ = self.raft.trigger().elect().await;
-                    election_timeout = Random.gen_range(FORCED_ELECTION_TIMEOUT);
+                    let _ = self.raft.trigger().elect(false).await;
+                    election_timeout = Random.random_range(FORCED_ELECTION_TIMEOUT);
                 }
-                Random.gen_range(PRE_VOTE_DELAY)
+                Random.random_range(PRE_VOTE_DELAY)
             };
             sleep(sleep_time).await;
         }
@@ -79,7 +80,7 @@ impl Manager {
     async fn send_heartbeats(&self) {
         while self.raft.trigger().heartbeat().await.is_ok() {
             sleep(self.time_to_next_tick(HEARTBEAT_INTERVAL)).await;
-            if !self.raft.server_metrics().borrow().state.is_leader() {
+            if !self.raft.server_metrics().borrow_watched().state.is_leader() {
                 return;
             }
         }
@@ -99,7 +100,8 @@ impl Manager {
         leader: Option<HostId>,
         connect: impl Fn(HostId, &BasicNode) -> L,
     ) -> bool {
-        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let membership =
+            self.raft.metrics().borrow_watched().membership_config.membership().clone();
         if !membership.voter_ids().any(|voter| voter == self.host_id) {
             return false;
         }
@@ -110,7 +112,7 @@ impl Manager {
             let mut link = connect(voter, node);
             let request = PreVote { last_log: self.last_log_id() };
             responses.spawn_local(async move {
-                // An older manager that does not support pre-votes counts as voting no.
+                // A refusal counts as a no.
                 let response = link.call(PRE_VOTE_PATH, &request).await;
                 (voter, response.unwrap_or_else(|error| (!error.is_transient()).then_some(false)))
             });
@@ -135,7 +137,7 @@ impl Manager {
             let vote = state.vote_ref();
             Leadership {
                 is_leader: state.server_state == ServerState::Leader,
-                leader: vote.leader_id().voted_for().filter(|_| vote.is_committed()),
+                leader: vote.is_committed().then_some(vote.leader_id.node_id),
                 heartbeat_age: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
             }
         });
@@ -143,6 +145,6 @@ impl Manager {
     }
 
     fn last_log_id(&self) -> Option<LogId> {
-        self.raft.data_metrics().borrow().last_log
+        self.raft.data_metrics().borrow_watched().last_log
     }
 }

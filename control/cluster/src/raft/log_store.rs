@@ -7,15 +7,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::OpenOptions;
+use std::io;
 use std::ops::{Range, RangeBounds};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use openraft::entry::RaftPayload;
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{BasicNode, LogState, RaftLogReader, SnapshotMeta, StorageIOError};
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
 use redb::backends::FileBackend;
 use redb::{
     Database, Key, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
@@ -27,7 +28,7 @@ use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::types::{Entry, LogId, RaftTypes, StorageError, Vote};
+use super::types::{Entry, LogId, RaftTypes, SnapshotMeta, Vote};
 use crate::HostId;
 
 /// Log entries in JSON, by index.
@@ -54,6 +55,12 @@ pub enum Error {
     /// A stored value cannot be parsed.
     #[error("the Raft log store is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
+}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        Self::other(error)
+    }
 }
 
 /// The open Raft log store. Clones share it.
@@ -86,7 +93,7 @@ struct CachedEntry {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The last log ID and membership that the snapshot includes.
-    pub(crate) meta: SnapshotMeta<HostId, BasicNode>,
+    pub(crate) meta: SnapshotMeta,
     /// The state in JSON.
     pub state: Box<serde_json::value::RawValue>,
 }
@@ -99,7 +106,7 @@ impl LogStore {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(redb::Error::from)?;
-        Self::open_on(FileBackend::new(file).map_err(redb::Error::from)?)
+        Self::open_on(FileBackend::new(file))
     }
 
     /// Opens the log store on any storage back end.
@@ -180,9 +187,9 @@ impl LogStore {
         let snapshot_id = snapshot_members.and_then(|stored| *stored.log_id());
         let entries = log.entries.values().map(|cached| &cached.entry);
         let mut newer_entries = entries.rev().take_while(|entry| Some(entry.log_id) > snapshot_id);
-        let log_members = newer_entries.find_map(RaftPayload::get_membership);
+        let log_members = newer_entries.find_map(RaftEntry::get_membership);
         log_members
-            .or(snapshot_members.map(|set| set.membership()))
+            .or(snapshot_members.map(|set| set.membership().clone()))
             .is_some_and(|set| set.voter_ids().eq([host]))
     }
 
@@ -258,17 +265,17 @@ impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let log = self.0.log.borrow();
         Ok(log.entries.range(range).map(|(_, cached)| cached.entry.clone()).collect())
     }
 
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.0.read(VOTE_KEY)?)
+    }
+
     /// The entries for one request to a follower.
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (_, CachedEntry { entry, span }) in self.0.log.borrow().entries.range(start..end) {
@@ -285,7 +292,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
 impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<RaftTypes>> {
         let log = self.0.log.borrow();
         let last = log.entries.last_key_value().map(|(_, cached)| cached.entry.log_id);
         Ok(LogState { last_purged_log_id: log.last_purged, last_log_id: last.or(log.last_purged) })
@@ -295,32 +302,28 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        Ok(self.0.put(VOTE_KEY, vote).map_err(|error| StorageIOError::write_vote(&error))?)
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.0.read(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?)
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        Ok(self.0.put(VOTE_KEY, vote)?)
     }
 
     /// The commit index is stored, because the in-memory state machine would otherwise restart from
     /// the last snapshot.
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        Ok(self.0.put(COMMITTED_KEY, &committed).map_err(|error| StorageIOError::write(&error))?)
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        Ok(self.0.put(COMMITTED_KEY, &committed)?)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.0.read(COMMITTED_KEY).map_err(|error| StorageIOError::read(&error))?.flatten())
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.0.read(COMMITTED_KEY)?.flatten())
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(
         &mut self,
         entries: I,
-        flushed: LogFlushed<RaftTypes>,
-    ) -> Result<(), StorageError> {
+        flushed: IOFlushed<RaftTypes>,
+    ) -> io::Result<()> {
         let entries: Vec<_> = entries.into_iter().collect();
         let encoded: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
-        let encoded = encoded.map_err(|error| StorageIOError::write_logs(&Error::from(error)))?;
+        let encoded = encoded?;
         let result = self.0.write(|write| {
             let mut log = write.open_table(LOG_TABLE)?;
             for (entry, text) in entries.iter().zip(&encoded) {
@@ -328,43 +331,36 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             }
             Ok(())
         });
-        result.map_err(|error| StorageIOError::write_logs(&error))?;
+        result?;
         for (entry, json) in entries.into_iter().zip(&encoded) {
             self.0.log.borrow_mut().push(entry, json.len());
         }
         self.0.appended.notify_waiters();
-        flushed.log_io_completed(Ok(()));
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
-        let tail_range = from.index..;
-        let result = self
-            .0
-            .write(|write| Ok(write.open_table(LOG_TABLE)?.retain_in(tail_range, |_, _| false)?));
-        result.map_err(|error| StorageIOError::write_logs(&error))?;
-        self.0.log.borrow_mut().entries.split_off(&from.index);
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let first = last.map_or(0, |last| last.index + 1);
+        self.0
+            .write(|write| Ok(write.open_table(LOG_TABLE)?.retain_in(first.., |_, _| false)?))?;
+        self.0.log.borrow_mut().entries.split_off(&first);
         Ok(())
     }
 
-    async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
         // The purge waits until a snapshot that covers these entries is stored, which another task
         // may be about to do. Purging first would lose the state in a crash.
         let covers_purge = |snapshot: &Option<Rc<Snapshot>>| {
             snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.last_log_id >= Some(up_to))
         };
         let mut snapshots = self.0.snapshot.subscribe();
-        let wait_result =
-            timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers_purge)).await.map(drop);
-        wait_result.map_err(|elapsed| StorageIOError::write_logs(&elapsed))?;
-        let purge = || {
-            let json = serde_json::to_vec(&up_to)?;
-            self.0.write(|write| {
-                write.open_table(METADATA_TABLE)?.insert(PURGED_KEY, &*json)?;
-                Ok(write.open_table(LOG_TABLE)?.retain_in(..=up_to.index, |_, _| false)?)
-            })
-        };
-        purge().map_err(|error| StorageIOError::write_logs(&error))?;
+        _ = timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers_purge)).await?;
+        let json = serde_json::to_vec(&up_to)?;
+        self.0.write(|write| {
+            write.open_table(METADATA_TABLE)?.insert(PURGED_KEY, &*json)?;
+            Ok(write.open_table(LOG_TABLE)?.retain_in(..=up_to.index, |_, _| false)?)
+        })?;
         let mut log = self.0.log.borrow_mut();
         log.entries = log.entries.split_off(&(up_to.index + 1));
         log.last_purged = Some(up_to);

@@ -11,8 +11,12 @@ use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
-use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics};
+use futures_util::FutureExt;
+use openraft::errors::{
+    ClientWriteError, Fatal, ForwardToLeader, LinearizableReadError, RaftError,
+};
+use openraft::rt::WatchReceiver;
+use openraft::{BasicNode, ChangeMembers, ConfigError, RaftMetrics, ReadPolicy};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -20,8 +24,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::snapshot_transfer::{CHUNK_PATH, Reassembly, SNAPSHOT_PATH, SnapshotMessage};
-use super::state_machine::StateMachine;
-use super::transport::{APPEND_PATH, PRE_VOTE_PATH, RaftLink, RaftTransport, VOTE_PATH};
+use super::state_machine::{Raft, StateMachine};
+use super::transport::{
+    APPEND_PATH, AppendResponse, PRE_VOTE_PATH, RaftLink, RaftTransport, VOTE_PATH,
+};
 use super::types::{RaftTypes, config};
 use crate::HostId;
 use crate::rpc::{Response, RpcError};
@@ -52,7 +58,10 @@ pub enum Error {
     Journal(#[from] log_store::Error),
     /// Raft has stopped with a fatal error.
     #[error("Raft has failed on this manager: {0}")]
-    Failed(#[from] Box<Fatal<HostId>>),
+    Failed(#[from] Box<Fatal<RaftTypes>>),
+    /// openraft refuses [`config`].
+    #[error("the Raft configuration is invalid: {0}")]
+    Config(Box<ConfigError>),
     /// The log of a voter is missing.
     #[error(
         "the Raft log {} is missing: remove this host with `heddle cluster rm` on another manager, \
@@ -69,7 +78,7 @@ pub enum Error {
 #[derive(Clone)]
 pub(crate) struct Manager {
     pub(super) host_id: HostId,
-    pub(crate) raft: Raft<RaftTypes>,
+    pub(crate) raft: Raft,
     pub(crate) machine: StateMachine,
     incoming_snapshot: Reassembly,
     started: Instant,
@@ -88,10 +97,13 @@ impl Manager {
         log.reset_leader_vote(host_id)?;
         let config = Arc::new(config(interval));
         let transport = RaftTransport(connect);
-        let raft =
-            Raft::new(host_id, config, transport, log, machine.clone()).await.map_err(Box::new)?;
+        let raft = Raft::new(host_id, config, transport, log, machine.clone()).await;
+        let raft = raft.map_err(|error| match error {
+            RaftError::Fatal(fatal) => Error::Failed(Box::new(fatal)),
+            RaftError::APIError(error) => Error::Config(Box::new(error)),
+        })?;
         if is_sole_voter {
-            raft.trigger().elect().await.map_err(Box::new)?;
+            raft.trigger().elect(false).await.map_err(Box::new)?;
         }
         let incoming_snapshot = Reassembly::default();
         Ok(Self { host_id, raft, machine, incoming_snapshot, started: Instant::now() })
@@ -111,7 +123,7 @@ impl Manager {
         let nodes = BTreeMap::from([(self.host_id, BasicNode::new(address))]);
         let result = self.raft.initialize(nodes).await;
         result.map_err(|error| Error::Used(error.to_string()))?;
-        let is_leader = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.host_id);
+        let is_leader = |metrics: &RaftMetrics<_>| metrics.current_leader == Some(self.host_id);
         let wait = self.raft.wait(Some(COMMIT_TIMEOUT));
         let election = wait.metrics(is_leader, "this manager is the leader").await;
         election.map_err(|error| Error::Used(error.to_string()))?;
@@ -124,9 +136,9 @@ impl Manager {
     /// Confirms leadership and waits until all committed entries are applied, for a linearizable
     /// read.
     pub(crate) async fn ensure_linearizable(&self) -> Result<(), RpcError> {
-        match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
+        match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
                 Err(RpcError::Elsewhere(leader_address(to)))
             }
             _ => Err(RpcError::Elsewhere(None)),
@@ -137,7 +149,8 @@ impl Manager {
     /// Unlike [`Self::ensure_linearizable`], it usually asks no other manager, so it suits a read
     /// that is followed by a proposal.
     pub(crate) async fn ensure_caught_up(&self) -> Result<(), RpcError> {
-        let RaftMetrics { state, last_applied, current_term, .. } = *self.raft.metrics().borrow();
+        let RaftMetrics { state, last_applied, current_term, .. } =
+            *self.raft.metrics().borrow_watched();
         if state.is_leader() && last_applied.is_some_and(|last| last.leader_id.term == current_term)
         {
             return Ok(());
@@ -161,7 +174,7 @@ impl Manager {
             )));
         }
         if self.machine.log.bytes() > MAX_BACKLOG_BYTES {
-            let leader = self.raft.metrics().borrow().current_leader;
+            let leader = self.raft.metrics().borrow_watched().current_leader;
             if leader == Some(self.host_id) {
                 return Err(RpcError::Elsewhere(None));
             }
@@ -177,10 +190,10 @@ impl Manager {
         }
     }
 
-    pub(crate) fn fatal_error(&self) -> Option<Fatal<HostId>> {
-        let metrics = self.raft.metrics();
-        let has_stopped = metrics.has_changed().is_err();
-        let failure = metrics.borrow().running_state.clone().err();
+    pub(crate) fn fatal_error(&self) -> Option<Fatal<RaftTypes>> {
+        let mut metrics = self.raft.metrics();
+        let failure = metrics.borrow_and_update().running_state.clone().err();
+        let has_stopped = metrics.changed().now_or_never().is_some_and(|result| result.is_err());
         failure.or_else(|| has_stopped.then_some(Fatal::Panicked))
     }
 
@@ -224,10 +237,9 @@ impl Manager {
     /// Takes a snapshot, and purges the entries in it except for the log's last `retained_bytes`.
     /// Errors are ignored: Raft has then stopped, or the caller finds the log unchanged.
     pub(super) async fn compact_log(&self, retained_bytes: usize) {
-        let applied = self.raft.metrics().borrow().last_applied;
-        let is_covered =
-            move |metrics: &RaftMetrics<HostId, BasicNode>| metrics.snapshot >= applied;
-        if !is_covered(&self.raft.metrics().borrow()) {
+        let applied = self.raft.metrics().borrow_watched().last_applied;
+        let is_covered = move |metrics: &RaftMetrics<RaftTypes>| metrics.snapshot >= applied;
+        if !is_covered(&self.raft.metrics().borrow_watched()) {
             let _ = self.raft.trigger().snapshot().await;
             let _ = self.raft.wait(Some(COMMIT_TIMEOUT)).metrics(is_covered, "a snapshot").await;
         }
@@ -239,7 +251,7 @@ impl Manager {
     /// On the leader, rotates the gossip keys when that is due, until Raft stops.
     pub(crate) async fn rotate_gossip_keys_when_due(self) {
         let mut metrics = self.raft.server_metrics();
-        while metrics.wait_for(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
+        while metrics.wait_until(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
             if self.machine.state().is_key_rotation_due(since_epoch()) {
                 // An error, such as a lost quorum, is ignored, because the next iteration retries.
                 let _ = self.rotate_gossip_keys(false).await;
@@ -268,7 +280,7 @@ impl Manager {
     /// Makes the next pending change to the Raft voters and learners. Returns whether this manager
     /// has no change left to make.
     async fn advance_membership(&self) -> bool {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.current_leader != Some(self.host_id) {
             return !metrics.state.is_leader();
         }
@@ -335,7 +347,12 @@ impl Manager {
     pub(crate) async fn handle_rpc(&self, path: &str, body: &[u8]) -> Option<Response> {
         let raft = &self.raft;
         Some(match path {
-            APPEND_PATH => dispatch(body, async |entries| raft.append_entries(entries).await).await,
+            APPEND_PATH => {
+                dispatch(body, async |entries| {
+                    raft.append_entries(entries).await.map(AppendResponse::from)
+                })
+                .await
+            }
             VOTE_PATH => dispatch(body, async |vote| raft.vote(vote).await).await,
             PRE_VOTE_PATH => {
                 let pre_vote = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
@@ -361,6 +378,6 @@ async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
     Ok(serde_json::to_vec(&response.map_err(RpcError::refused)?)?)
 }
 
-fn leader_address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
+fn leader_address(to: ForwardToLeader<RaftTypes>) -> Option<SocketAddr> {
     to.leader_node.and_then(|node| node.addr.parse().ok())
 }

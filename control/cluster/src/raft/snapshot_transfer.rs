@@ -6,19 +6,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use openraft::raft::SnapshotResponse;
-use openraft::{BasicNode, Raft, Snapshot, SnapshotMeta};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
+use super::state_machine::Raft;
 use super::transport::RaftLink;
-use super::types::{RaftTypes, Vote};
-use crate::HostId;
+use super::types::{RaftSnapshot, RaftTypes, SnapshotMeta, Vote};
 use crate::rpc::RpcError;
 
 pub(super) const SNAPSHOT_PATH: &str = "/v1/managers/snapshot";
-/// Managers before protocol 3 refuse this path.
 pub(super) const CHUNK_PATH: &str = "/v1/managers/snapshot-chunk";
 
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
@@ -30,7 +28,7 @@ const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotMessage {
     vote: Vote,
-    meta: SnapshotMeta<HostId, BasicNode>,
+    meta: SnapshotMeta,
     state: Box<RawValue>,
 }
 
@@ -47,7 +45,7 @@ pub(crate) struct Chunk {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Transfer {
     vote: Vote,
-    meta: SnapshotMeta<HostId, BasicNode>,
+    meta: SnapshotMeta,
     total_bytes: usize,
 }
 
@@ -55,7 +53,7 @@ struct Transfer {
 pub(super) enum ChunkResponse {
     /// The receiver has this many bytes, and expects the chunk that starts there.
     Incomplete(usize),
-    Installed(SnapshotResponse<HostId>),
+    Installed(SnapshotResponse<RaftTypes>),
 }
 
 /// The chunks of the one snapshot that this manager is receiving. Clones share them.
@@ -66,17 +64,12 @@ pub(super) struct Reassembly(Rc<RefCell<Option<(Transfer, String)>>>);
 pub(super) async fn send(
     link: &mut impl RaftLink,
     vote: Vote,
-    Snapshot { meta, snapshot }: Snapshot<RaftTypes>,
+    RaftSnapshot { meta, snapshot: text }: RaftSnapshot,
     request_timeout: Duration,
-) -> Result<SnapshotResponse<HostId>, RpcError> {
-    let text = String::from_utf8(*snapshot).map_err(RpcError::refused)?;
+) -> Result<SnapshotResponse<RaftTypes>, RpcError> {
     if text.len() > CHUNK_BYTES {
-        let transfer = Transfer { vote, meta: meta.clone(), total_bytes: text.len() };
-        match send_chunks(link, transfer, &text, request_timeout).await {
-            // An older manager takes only a whole snapshot.
-            Err(RpcError::Refused(_)) => {}
-            result => return result,
-        }
+        let transfer = Transfer { vote, meta, total_bytes: text.len() };
+        return send_chunks(link, transfer, &text, request_timeout).await;
     }
     let message = SnapshotMessage { vote, meta, state: RawValue::from_string(text)? };
     call_in_time(link, SNAPSHOT_PATH, &message, request_timeout).await
@@ -85,8 +78,8 @@ pub(super) async fn send(
 impl SnapshotMessage {
     pub(super) async fn install(
         self,
-        raft: &Raft<RaftTypes>,
-    ) -> Result<SnapshotResponse<HostId>, RpcError> {
+        raft: &Raft,
+    ) -> Result<SnapshotResponse<RaftTypes>, RpcError> {
         let Self { vote, meta, state } = self;
         install(raft, vote, meta, Box::<str>::from(state).into()).await
     }
@@ -96,7 +89,7 @@ impl Reassembly {
     /// Stores a chunk, and installs the snapshot once it is complete.
     pub(super) async fn receive(
         &self,
-        raft: &Raft<RaftTypes>,
+        raft: &Raft,
         Chunk { transfer, offset, text }: Chunk,
     ) -> Result<ChunkResponse, RpcError> {
         if transfer.total_bytes > MAX_SNAPSHOT_BYTES {
@@ -123,7 +116,7 @@ async fn send_chunks(
     transfer: Transfer,
     snapshot: &str,
     request_timeout: Duration,
-) -> Result<SnapshotResponse<HostId>, RpcError> {
+) -> Result<SnapshotResponse<RaftTypes>, RpcError> {
     let mut offset = 0;
     loop {
         let rest = snapshot.get(offset..).filter(|rest| !rest.is_empty());
@@ -148,11 +141,11 @@ async fn call_in_time<T: DeserializeOwned>(
 }
 
 async fn install(
-    raft: &Raft<RaftTypes>,
+    raft: &Raft,
     vote: Vote,
-    meta: SnapshotMeta<HostId, BasicNode>,
+    meta: SnapshotMeta,
     state: String,
-) -> Result<SnapshotResponse<HostId>, RpcError> {
-    let snapshot = Snapshot { meta, snapshot: Box::new(state.into_bytes()) };
+) -> Result<SnapshotResponse<RaftTypes>, RpcError> {
+    let snapshot = RaftSnapshot { meta, snapshot: state };
     raft.install_full_snapshot(vote, snapshot).await.map_err(RpcError::refused)
 }

@@ -3,22 +3,23 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::VecDeque;
+use std::io;
 use std::rc::Rc;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    BasicNode, EntryPayload, RaftSnapshotBuilder, SnapshotMeta, StorageIOError, StoredMembership,
-};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
 use serde_json::value::to_raw_value;
 use tokio::sync::watch;
 
 use super::log_store::{Error, LogStore, Snapshot};
-use super::types::{Entry, LogId, RaftTypes, StorageError};
+use super::types::{Entry, LogId, Membership, RaftSnapshot, RaftTypes, SnapshotMeta};
 use super::view::{Revision, Update, View};
 use crate::HostId;
 use crate::state::{Reply, State};
 
-type Membership = StoredMembership<HostId, BasicNode>;
+/// The handle of a running Raft node.
+pub(crate) type Raft = openraft::Raft<RaftTypes, StateMachine>;
 
 /// How many views are kept as bases for incremental updates.
 const MAX_RECENT_VIEWS: usize = 8;
@@ -129,6 +130,33 @@ impl StateMachine {
         Ref::map(self.applied.borrow(), |applied| &applied.state)
     }
 
+    /// Applies entries, and returns their replies.
+    pub(super) fn apply_entries(&self, entries: Vec<Entry>) -> Vec<Reply> {
+        let mut applied = self.applied.borrow_mut();
+        let replies = entries.into_iter().map(|Entry { log_id, payload }| {
+            let old_inputs = applied.view_inputs();
+            applied.last = Some(log_id);
+            let reply = match payload {
+                EntryPayload::Blank => Reply::Nothing,
+                EntryPayload::Normal(command) => applied.state.apply(command),
+                EntryPayload::Membership(membership) => {
+                    applied.membership = Membership::new(Some(log_id), membership);
+                    Reply::Nothing
+                }
+            };
+            // The view is compared after each entry, so that its revision does not depend on how
+            // entries are batched.
+            if applied.view_inputs() != old_inputs {
+                applied.state.view_revision = log_id.index;
+            }
+            reply
+        });
+        let replies = replies.collect();
+        drop(applied);
+        self.wake_pollers();
+        replies
+    }
+
     /// Wakes the long polls if the view or a network's membership has changed.
     fn wake_pollers(&self) {
         let view_revision = self.state().view_revision;
@@ -144,16 +172,14 @@ impl StateMachine {
 
     fn snapshot(&self) -> Result<Rc<Snapshot>, Error> {
         let AppliedState { state, last, membership } = &*self.applied.borrow();
-        let snapshot_id = last.map_or_else(String::new, |last| last.to_string());
-        let meta =
-            SnapshotMeta { last_log_id: *last, last_membership: membership.clone(), snapshot_id };
+        let meta = SnapshotMeta { last_log_id: *last, last_membership: membership.clone() };
         let snapshot = Rc::new(Snapshot { meta, state: to_raw_value(state)? });
         self.log.keep(Rc::clone(&snapshot))?;
         Ok(snapshot)
     }
 
-    fn install(&self, meta: SnapshotMeta<HostId, BasicNode>, state: Vec<u8>) -> Result<(), Error> {
-        let snapshot = Snapshot { meta, state: serde_json::from_slice(&state)? };
+    fn install(&self, meta: SnapshotMeta, state: &str) -> Result<(), Error> {
+        let snapshot = Snapshot { meta, state: serde_json::from_str(state)? };
         let applied = AppliedState::new(&snapshot)?;
         self.log.keep(Rc::new(snapshot))?;
         self.applied.replace(applied);
@@ -177,86 +203,58 @@ impl AppliedState {
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<openraft::Snapshot<RaftTypes>, StorageError> {
-        let snapshot =
-            self.snapshot().map_err(|error| StorageIOError::write_snapshot(None, &error))?;
-        Ok(to_raft_snapshot(&snapshot))
+    type SnapshotData = String;
+
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
+        Ok(to_raft_snapshot(&*self.snapshot()?))
     }
 }
 
 impl RaftStateMachine<RaftTypes> for StateMachine {
+    type SnapshotData = String;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let applied = self.applied.borrow();
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I: IntoIterator<Item = Entry>>(
-        &mut self,
-        entries: I,
-    ) -> Result<Vec<Reply>, StorageError> {
-        let mut applied = self.applied.borrow_mut();
-        let replies = entries.into_iter().map(|Entry { log_id, payload }| {
-            let old_inputs = applied.view_inputs();
-            applied.last = Some(log_id);
-            let reply = match payload {
-                EntryPayload::Blank => Reply::Nothing,
-                EntryPayload::Normal(command) => applied.state.apply(command),
-                EntryPayload::Membership(membership) => {
-                    applied.membership = Membership::new(Some(log_id), membership);
-                    Reply::Nothing
-                }
-            };
-            // The view is compared after each entry, so that its revision does not depend on how
-            // entries are batched.
-            if applied.view_inputs() != old_inputs {
-                applied.state.view_revision = log_id.index;
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<RaftTypes>>> + Unpin,
+    {
+        // As one batch, so that the view is derived once.
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        for (reply, responder) in self.apply_entries(entries).into_iter().zip(responders) {
+            if let Some(responder) = responder {
+                responder.send(reply);
             }
-            reply
-        });
-        let replies = replies.collect();
-        drop(applied);
-        self.wake_pollers();
-        Ok(replies)
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Vec<u8>>, StorageError> {
-        Ok(Box::default())
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: String) -> io::Result<()> {
+        Ok(self.install(meta.clone(), &state)?)
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<HostId, BasicNode>,
-        state: Box<Vec<u8>>,
-    ) -> Result<(), StorageError> {
-        let result = self.install(meta.clone(), *state);
-        let signature = Some(meta.signature());
-        Ok(result.map_err(|error| StorageIOError::write_snapshot(signature, &error))?)
-    }
-
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<openraft::Snapshot<RaftTypes>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         Ok(self.log.snapshot().map(|snapshot| to_raft_snapshot(&snapshot)))
     }
 }
 
-fn to_raft_snapshot(Snapshot { meta, state }: &Snapshot) -> openraft::Snapshot<RaftTypes> {
-    let state = state.get().as_bytes().to_vec();
-    openraft::Snapshot { meta: meta.clone(), snapshot: Box::new(state) }
+fn to_raft_snapshot(Snapshot { meta, state }: &Snapshot) -> RaftSnapshot {
+    RaftSnapshot { meta: meta.clone(), snapshot: state.get().to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use openraft::CommittedLeaderId;
-    use rand::Rng;
+    use rand::RngExt;
     use redb::backends::InMemoryBackend;
     use tokio::task::spawn_local;
     use tokio::time::sleep;
@@ -279,10 +277,10 @@ mod tests {
         RaftOperation::Change(Change::Admit(testing::member(number, crate::Role::Worker)))
     }
 
-    async fn apply(machine: &StateMachine, index: u64, operation: RaftOperation) {
-        let log_id = LogId::new(CommittedLeaderId::new(1, HostId(1)), index);
+    fn apply(machine: &StateMachine, index: u64, operation: RaftOperation) {
+        let log_id = LogId::new(types::LeaderId { term: 1, node_id: HostId(1) }, index);
         let payload = EntryPayload::Normal(Command { time: Duration::from_secs(index), operation });
-        machine.clone().apply([Entry { log_id, payload }]).await.unwrap();
+        machine.apply_entries(vec![Entry { log_id, payload }]);
     }
 
     #[test]
@@ -301,7 +299,7 @@ mod tests {
             for operations in admissions.chain(changes) {
                 for operation in operations {
                     index += 1;
-                    apply(&machine, index, operation).await;
+                    apply(&machine, index, operation);
                 }
                 let update = machine.next(HostId(1), view.edition()).await;
                 assert!(serde_json::to_vec(&update).unwrap().len() < 1_000, "{update:?}");
@@ -333,15 +331,15 @@ mod tests {
         testing::run_paused(async {
             let machine = new_machine();
             for number in 1..=HOSTS {
-                apply(&machine, number.into(), admit_op(number)).await;
+                apply(&machine, number.into(), admit_op(number));
             }
             let pollers = (1..=HOSTS).map(|host| spawn_local(update_sizes(machine.clone(), host)));
             let pollers: Vec<_> = pollers.collect();
             for number in 1..=HOSTS {
-                sleep(Duration::from_millis(Random.gen_range(0..10))).await;
+                sleep(Duration::from_millis(Random.random_range(0..10))).await;
                 let join = AllocRequest::Attend { networks: [5000].into() };
                 let join = testing::alloc_command(HostId(number.into()), 1, join);
-                apply(&machine, u64::from(HOSTS + number), join).await;
+                apply(&machine, u64::from(HOSTS + number), join);
             }
             let mut all_sizes = Vec::new();
             for poller in pollers {

@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot};
-use serde::Serialize;
+use openraft::{BasicNode, RaftNetworkFactory};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::snapshot_transfer;
-use super::types::{RaftTypes, Vote};
+use super::types::{RaftSnapshot, RaftTypes, Vote};
 use crate::HostId;
 use crate::rpc::{RpcClient, RpcError};
 
@@ -27,6 +27,27 @@ pub(super) const PRE_VOTE_PATH: &str = "/v1/managers/pre-vote";
 /// The current address of each host. An address that a host has reported directly applies until the
 /// managers commit another.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
+
+/// A follower's response at [`APPEND_PATH`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// It has stored all entries.
+    Success,
+    /// Its log lacks the entry that precedes them.
+    Conflict,
+    /// It has voted for a later leader.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<RaftTypes>> for AppendResponse {
+    fn from(result: AppendResult<RaftTypes>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// Carries RPCs to one other manager.
 pub(crate) trait RaftLink: 'static {
@@ -77,52 +98,53 @@ impl<L: RaftLink, F: Fn(HostId, &BasicNode) -> L + 'static> RaftNetworkFactory<R
 }
 
 /// Every failure is reported as `Unreachable`, which makes openraft back off.
-fn to_unreachable(error: impl std::error::Error + 'static) -> Unreachable {
+fn to_unreachable(error: impl std::error::Error + 'static) -> Unreachable<RaftTypes> {
     Unreachable::new(&error)
 }
 
-type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
+impl<L: RaftLink> RaftNetworkV2<RaftTypes> for RaftConnection<L> {
+    type SnapshotData = String;
 
-impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
     async fn append_entries(
         &mut self,
-        entries: AppendEntriesRequest<RaftTypes>,
+        request: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
-        let response = self.link.call(APPEND_PATH, &entries).await.map_err(to_unreachable)?;
-        let prev_index = entries.prev_log_id.map(|id| id.index);
-        match response {
-            AppendEntriesResponse::Success => {
-                let last_index = entries.entries.last().map(|entry| entry.log_id.index);
-                self.acked_index = self.acked_index.max(last_index.or(prev_index));
+    ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
+        let response = self.link.call(APPEND_PATH, &request).await.map_err(to_unreachable)?;
+        Ok(match response {
+            AppendResponse::Success => {
+                let last = request.last_log_id();
+                self.acked_index = self.acked_index.max(last.map(|id| id.index));
+                Ok(last)
             }
-            AppendEntriesResponse::Conflict
-                if prev_index.is_some() && prev_index <= self.acked_index =>
-            {
-                self.acked_index = None;
-                tracing::warn!(host = %self.target,
-                    "a manager's Raft log was rolled back; sending it the lost entries");
+            AppendResponse::Conflict => {
+                let no_entry = || Unreachable::from_string("a conflict at the start of the log");
+                let log_id = request.prev_log_id.ok_or_else(no_entry)?;
+                if self.acked_index.take_if(|acked| log_id.index <= *acked).is_some() {
+                    tracing::warn!(host = %self.target,
+                        "a manager's Raft log was rolled back; sending it the lost entries");
+                }
+                Err(AppendError::Conflict { log_id, hint: None })
             }
-            _ => {}
-        }
-        Ok(response)
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<HostId>,
+        request: VoteRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<VoteResponse<HostId>, RaftRpcError> {
+    ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
         Ok(self.link.call(VOTE_PATH, &request).await.map_err(to_unreachable)?)
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<RaftTypes>,
+        snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
+    ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
         let transfer = snapshot_transfer::send(&mut self.link, vote, snapshot, option.hard_ttl());
         tokio::select! {
             biased;

@@ -5,33 +5,40 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, BasicNode, Config, OptionalSend, SnapshotPolicy, TokioRuntime};
+use openraft::rt::AsyncRuntime;
+use openraft::type_config::alias;
+use openraft::{BasicNode, Config, OptionalSend, SnapshotPolicy};
+use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{SeedableRng, TryRng};
 
 use crate::HostId;
 use crate::state::{Command, Reply};
 
 openraft::declare_raft_types!(
-    /// The types of the managers' Raft group. A snapshot is the replicated state in JSON.
+    /// The types of the managers' Raft group.
     pub RaftTypes:
         D = Command,
         R = Reply,
         NodeId = HostId,
         Node = BasicNode,
-        Entry = openraft::Entry<RaftTypes>,
-        SnapshotData = Vec<u8>,
         AsyncRuntime = Runtime,
 );
 
 /// An entry of the log.
-pub type Entry = openraft::Entry<RaftTypes>;
+pub type Entry = alias::EntryOf<RaftTypes>;
 /// The index of a log entry, and the term and leader that wrote it.
-pub type LogId = openraft::LogId<HostId>;
+pub type LogId = alias::LogIdOf<RaftTypes>;
+/// A term and its leader.
+pub type LeaderId = alias::LeaderIdOf<RaftTypes>;
 /// A manager's current vote.
-pub type Vote = openraft::Vote<HostId>;
-/// A storage failure, which stops Raft on this manager.
-pub type StorageError = openraft::StorageError<HostId>;
+pub type Vote = alias::VoteOf<RaftTypes>;
+/// The voters and learners, with the ID of the entry that has set them.
+pub type Membership = alias::StoredMembershipOf<RaftTypes>;
+/// The last log ID and membership that a snapshot includes.
+pub type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
+/// A snapshot as openraft passes it: the replicated state in JSON.
+pub type RaftSnapshot = alias::SnapshotOf<RaftTypes, String>;
 
 /// How long a follower has to store entries and respond.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,6 +61,11 @@ pub fn config(entries: u64) -> Config {
         heartbeat_interval: to_ms(RPC_TIMEOUT),
         election_timeout_min: to_ms(VOTE_TIMEOUT),
         election_timeout_max: to_ms(LEADER_LEASE),
+        // Otherwise a leader never repairs a follower whose log was restored from a copy.
+        allow_log_reversion: Some(true),
+        // A restarted leader waits for an election. Its log may have been rolled back, and another
+        // manager may lead by now.
+        enable_leader_restore: Some(false),
         install_snapshot_timeout: 30_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(entries),
         replication_lag_threshold: entries,
@@ -63,15 +75,15 @@ pub fn config(entries: u64) -> Config {
 }
 
 /// The async runtime for openraft: Tokio, with a [seedable](seed) random number generator.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Runtime;
+#[derive(Debug)]
+pub struct Runtime(TokioRuntime);
 
 /// This thread's random number generator.
 #[derive(Debug)]
 pub struct Random;
 
 thread_local! {
-    static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_entropy());
+    static RANDOM: RefCell<SmallRng> = RefCell::new(rand::make_rng());
 }
 
 /// Seeds this thread's generator, so that a simulation is reproducible.
@@ -79,39 +91,19 @@ pub fn seed(seed: u64) {
     RANDOM.set(SmallRng::seed_from_u64(seed));
 }
 
-impl RngCore for Random {
-    fn next_u32(&mut self) -> u32 {
-        RANDOM.with_borrow_mut(RngCore::next_u32)
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        RANDOM.with_borrow_mut(RngCore::next_u64)
-    }
-
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        RANDOM.with_borrow_mut(|random| random.fill_bytes(bytes));
-    }
-
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
-        RANDOM.with_borrow_mut(|random| random.try_fill_bytes(bytes))
-    }
-}
-
-/// Implements the random number trait in the `rand` version that the SWIM library `foca` uses.
-impl rand_core::TryRng for Random {
+impl TryRng for Random {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.next_u32())
+        RANDOM.with_borrow_mut(TryRng::try_next_u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.next_u64())
+        RANDOM.with_borrow_mut(TryRng::try_next_u64)
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        RngCore::fill_bytes(self, bytes);
-        Ok(())
+        RANDOM.with_borrow_mut(|random| random.try_fill_bytes(bytes))
     }
 }
 
@@ -124,9 +116,18 @@ impl AsyncRuntime for Runtime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = Random;
-    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
-    type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -164,9 +165,5 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         Random
-    }
-
-    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
-        TokioRuntime::oneshot()
     }
 }

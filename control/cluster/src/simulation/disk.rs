@@ -6,8 +6,8 @@ use std::io::{Error, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::files::Directory;
-use rand::Rng;
-use redb::StorageBackend;
+use rand::RngExt;
+use redb::{BackendError, StorageBackend};
 
 use crate::raft::types::Random;
 
@@ -67,17 +67,17 @@ impl Disk {
             match change {
                 Change::Bytes(offset, bytes) => {
                     let sectors = (offset..).step_by(SECTOR_BYTES).zip(bytes.chunks(SECTOR_BYTES));
-                    for (offset, sector) in sectors.filter(|_| Random.r#gen()) {
+                    for (offset, sector) in sectors.filter(|_| Random.random()) {
                         Change::Bytes(offset, sector.to_vec()).apply(&mut file);
                     }
                 }
-                length if Random.r#gen() => length.apply(&mut file),
+                length if Random.random() => length.apply(&mut file),
                 Change::Length(_) => {}
             }
         }
         // Directory changes reach the disk in order, so a power loss leaves one of the earlier
         // directory states.
-        let version = Random.gen_range(0..=content.dir_history.len());
+        let version = Random.random_range(0..=content.dir_history.len());
         let small_files = content.dir_history.get(version).unwrap_or(&content.small_files).clone();
         Self::from_synced(file, small_files, content.writes_left)
     }
@@ -96,7 +96,7 @@ impl Disk {
 
     /// Makes the disk full after a few more writes, or frees its space.
     pub(super) fn set_full(&self, is_full: bool) {
-        self.content().writes_left = is_full.then(|| Random.gen_range(0..MAX_WRITES_UNTIL_FULL));
+        self.content().writes_left = is_full.then(|| Random.random_range(0..MAX_WRITES_UNTIL_FULL));
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -136,29 +136,29 @@ fn to_index(offset: u64) -> usize {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> Result<u64, Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.content().current.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let (content, offset) = (self.content(), to_index(offset));
         let bytes = content.current.get(offset..offset + out.len());
         out.copy_from_slice(bytes.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> Result<(), Error> {
-        self.apply_change(Change::Length(to_index(length)))
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(self.apply_change(Change::Length(to_index(length)))?)
     }
 
-    fn sync_data(&self) -> Result<(), Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let DiskContent { synced, unsynced_changes, .. } = &mut *self.content();
         unsynced_changes.drain(..).for_each(|change| change.apply(synced));
         Ok(())
     }
 
-    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.apply_change(Change::Bytes(to_index(offset), bytes.to_vec()))
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
+        Ok(self.apply_change(Change::Bytes(to_index(offset), bytes.to_vec()))?)
     }
 }
 
@@ -171,7 +171,7 @@ impl Directory for Disk {
     fn create(&self, name: &str, text: &str) -> Result<(), Error> {
         let result = self.lock_for_write().map(drop);
         // On a full disk, a part of the file is still written.
-        let length = if result.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
+        let length = if result.is_ok() { text.len() } else { Random.random_range(0..=text.len()) };
         let previous = self.edit(|files| files.insert(name.to_owned(), text[..length].to_owned()));
         assert_eq!(previous, None, "{name} is there already");
         result

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{FAULT_PERIOD, for_each_seed, run_seeded, seeds};
 use crate::HostId;
@@ -54,7 +54,7 @@ impl Lan {
             election: Election::new(HostId(index), false, now),
             fitness: Some(REMOTE),
             is_running: true,
-            next_poll: now + Random.gen_range(Duration::ZERO..POLL_INTERVAL),
+            next_poll: now + Random.random_range(Duration::ZERO..POLL_INTERVAL),
         };
         let hosts = (0..HOST_COUNT as u64).map(new_host).collect();
         let (frames, blocked) = Default::default();
@@ -136,9 +136,10 @@ impl Lan {
     }
 
     fn send(&mut self, from: usize, receivers: impl IntoIterator<Item = usize>, frame: Frame) {
-        let arrival = self.now + TICK * Random.gen_range(1..3);
+        let arrival = self.now + TICK * Random.random_range(1..3);
         for to in receivers {
-            if !self.blocked.contains(&(from, to)) && Random.gen_range(0..100) >= self.loss_percent
+            if !self.blocked.contains(&(from, to))
+                && Random.random_range(0..100) >= self.loss_percent
             {
                 self.frames.push((arrival, from, to, frame));
             }
@@ -146,19 +147,19 @@ impl Lan {
     }
 
     fn inject_fault(&mut self) {
-        let index = Random.gen_range(0..HOST_COUNT);
-        match Random.gen_range(0..7) {
+        let index = Random.random_range(0..HOST_COUNT);
+        match Random.random_range(0..7) {
             0 => self.holders().into_iter().for_each(|it| self.hosts[it].is_running = false),
             1 => self.hosts[index].is_running ^= true,
             2 => self.restart(index),
-            3 => self.loss_percent = Random.gen_range(0..90),
+            3 => self.loss_percent = Random.random_range(0..90),
             4 => {
                 let fitness =
-                    Fitness { served: Random.gen_range(0..3), has_backend: Random.r#gen() };
-                self.hosts[index].fitness = Some(fitness).filter(|_| Random.gen_range(0..4) > 0);
+                    Fitness { served: Random.random_range(0..3), has_backend: Random.random() };
+                self.hosts[index].fitness = (Random.random_range(0..4) > 0).then_some(fitness);
             }
             _ => {
-                let (sides, is_two_way): ([bool; HOST_COUNT], bool) = Random.r#gen();
+                let (sides, is_two_way): ([bool; HOST_COUNT], bool) = Random.random();
                 let links =
                     (0..HOST_COUNT).flat_map(|from| (0..HOST_COUNT).map(move |to| (from, to)));
                 let is_blocked = |&(from, to): &(usize, usize)| {
@@ -179,7 +180,7 @@ fn an_address_has_one_holder_once_the_faults_have_ended() {
     for_each_lan(|lan| {
         let end = lan.now + FAULT_PERIOD;
         while lan.now < end {
-            lan.run(Duration::from_millis(Random.gen_range(100..2_000)));
+            lan.run(Duration::from_millis(Random.random_range(100..2_000)));
             lan.inject_fault();
         }
         (lan.blocked, lan.loss_percent) = Default::default();
@@ -203,7 +204,7 @@ fn an_address_has_one_holder_once_the_faults_have_ended() {
 fn an_address_moves_in_time_and_only_for_a_cause() {
     for_each_lan(|lan| {
         lan.hosts[3].fitness = Some(LOCAL);
-        lan.run(MOVE_LIMIT + Random.gen_range(Duration::ZERO..MOVE_LIMIT));
+        lan.run(MOVE_LIMIT + Random.random_range(Duration::ZERO..MOVE_LIMIT));
         assert_eq!(lan.holder(), 3, "a host with a backend is preferred");
 
         (lan.hosts[3].fitness, lan.hosts[2].fitness) = (Some(REMOTE), Some(LOCAL));

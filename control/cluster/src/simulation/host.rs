@@ -10,8 +10,8 @@ use std::time::Duration;
 use config::Family;
 use model::ipam::{self, Ipam, Record};
 use model::store::Store;
-use rand::Rng;
-use rand::seq::SliceRandom;
+use rand::RngExt;
+use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
@@ -58,7 +58,7 @@ impl Host {
     pub(super) async fn run_with_faults(self) {
         loop {
             let daemon = spawn_local(self.clone().run());
-            let uptime = Duration::from_millis(Random.gen_range(0..MAX_UPTIME_MS));
+            let uptime = Duration::from_millis(Random.random_range(0..MAX_UPTIME_MS));
             if self.world.elapsed() + uptime > FAULT_PERIOD {
                 return daemon.await.unwrap();
             }
@@ -68,7 +68,7 @@ impl Host {
             daemon.abort();
             let result = daemon.await;
             assert!(result.is_err_and(|error| error.is_cancelled()), "{} has failed", self.id);
-            sleep(Duration::from_millis(Random.gen_range(0..MAX_DOWNTIME_MS))).await;
+            sleep(Duration::from_millis(Random.random_range(0..MAX_DOWNTIME_MS))).await;
         }
     }
 
@@ -153,7 +153,7 @@ impl Daemon {
             if let Some(op) = self.random_action().await {
                 let _ = self.request_grant(op).await;
             }
-            sleep(Duration::from_millis(Random.gen_range(0..500))).await;
+            sleep(Duration::from_millis(Random.random_range(0..500))).await;
         }
     }
 
@@ -162,15 +162,18 @@ impl Daemon {
     async fn random_action(&self) -> Option<AllocRequest> {
         let name = NETWORKS.choose(&mut Random)?.to_string();
         let (protocol, service) = (6, "web".to_owned());
-        match Random.gen_range(0..20) {
+        match Random.random_range(0..20) {
             0 if name == "db" => return Some(create_network_in("db", "10.0.9.0/26", "".into())),
             0 => return Some(create_network(&name)),
             1 => self.remove_network(name).await,
-            2 => self.start_container("db", Some([10, 0, 9, Random.gen_range(0..64)].into())).await,
+            2 => {
+                self.start_container("db", Some([10, 0, 9, Random.random_range(0..64)].into()))
+                    .await
+            }
             3..=9 => self.start_container(&name, None).await,
             10..=16 => self.stop_container(),
             17 => {
-                let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
+                let port = Random.random::<bool>().then(|| Random.random_range(8_000..8_003));
                 return Some(publish(port, "web", "web"));
             }
             _ => {
@@ -273,7 +276,7 @@ impl Daemon {
             let op =
                 local_pool::missing(&self.ipam.borrow(), (&definition, &blocks), wanted_ips, now);
             let Some(op) = op else {
-                let owner = format!("{network}-{}", Random.r#gen::<u32>());
+                let owner = format!("{network}-{}", Random.random::<u32>());
                 let mut ipam = self.ipam.borrow().clone();
                 let result = match requested {
                     Some(address) => ipam.claim(network, address, &owner, now),

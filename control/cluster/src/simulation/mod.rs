@@ -23,7 +23,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use openraft::rt::WatchReceiver;
+use rand::RngExt;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -50,22 +51,23 @@ fn port_grant(port: u16) -> Grant {
 
 /// Injects random faults during the fault period, and then repairs everything.
 async fn inject_faults(world: &Rc<World>) {
-    let random_manager = || HostId(Random.gen_range(1..=MANAGER_COUNT));
+    let random_manager = || HostId(Random.random_range(1..=MANAGER_COUNT));
     while world.elapsed() < FAULT_PERIOD {
-        sleep(Duration::from_millis(Random.gen_range(100..2_000))).await;
-        match Random.gen_range(0..11) {
+        sleep(Duration::from_millis(Random.random_range(100..2_000))).await;
+        match Random.random_range(0..11) {
             0 | 1 => {
                 let id = random_manager();
                 world.prepare_crash(id).await;
                 world.cut_power(id);
             }
-            10 => world.fill_disk(HostId(Random.gen_range(1..=MANAGER_COUNT + WORKER_COUNT))),
+            10 => world.fill_disk(HostId(Random.random_range(1..=MANAGER_COUNT + WORKER_COUNT))),
             2..=4 => world.repair_hosts(),
             5 => {
                 let hosts = || (1..=MANAGER_COUNT + WORKER_COUNT).map(HostId);
-                let partitioned: Vec<_> = hosts().filter(|_| Random.gen_range(0..3) == 0).collect();
+                let partitioned: Vec<_> =
+                    hosts().filter(|_| Random.random_range(0..3) == 0).collect();
                 // Some partitions are one-way.
-                let is_two_way = Random.r#gen::<bool>();
+                let is_two_way = Random.random::<bool>();
                 let is_blocked = |(from, to): &(HostId, HostId)| {
                     let is_partitioned = partitioned.contains(from);
                     is_partitioned != partitioned.contains(to) && (is_two_way || is_partitioned)
@@ -74,15 +76,15 @@ async fn inject_faults(world: &Rc<World>) {
                 world.block_paths(links.filter(is_blocked));
             }
             6 => {
-                world.loss_per_mille.set(Random.gen_range(0..300));
-                world.duplicates_per_mille.set(Random.gen_range(0..300));
+                world.loss_per_mille.set(Random.random_range(0..300));
+                world.duplicates_per_mille.set(Random.random_range(0..300));
             }
             7 => {
-                let offset = Duration::from_secs(Random.gen_range(0..1_000));
+                let offset = Duration::from_secs(Random.random_range(0..1_000));
                 world.clock_offsets.borrow_mut().insert(random_manager(), offset);
             }
             _ => {
-                let role = if Random.r#gen() { Role::Manager } else { Role::Worker };
+                let role = if Random.random() { Role::Manager } else { Role::Worker };
                 let change =
                     RaftOperation::Change(Change::Appoint { host: random_manager(), role });
                 // The request goes to a random manager, which may not be the leader.
@@ -202,14 +204,14 @@ fn run_raft_scenario(seed: u64, scenario: impl AsyncFnOnce(&World)) {
         for id in (2..=MANAGER_COUNT).map(HostId) {
             world.start_manager(id).await;
         }
-        sleep(Duration::from_millis(20_000 + Random.gen_range(0..1_000))).await;
+        sleep(Duration::from_millis(20_000 + Random.random_range(0..1_000))).await;
         assert_eq!(leader_and_term(&world, HostId(2)).0, Some(HostId(1)));
         scenario(&world).await;
     });
 }
 
 fn leader_and_term(world: &World, id: HostId) -> (Option<HostId>, u64) {
-    let metrics = world.manager(id).unwrap().raft.metrics().borrow().clone();
+    let metrics = world.manager(id).unwrap().raft.metrics().borrow_watched().clone();
     (metrics.current_leader, metrics.current_term)
 }
 
@@ -249,7 +251,9 @@ fn a_demoted_leader_steps_down() {
         let link = (HostId(1), HostId(1));
         world.submit(link, RaftOperation::Change(demotion)).await.unwrap().unwrap();
         sleep(Duration::from_secs(8)).await;
-        assert!(!world.manager(HostId(1)).unwrap().raft.metrics().borrow().state.is_leader());
+        assert!(
+            !world.manager(HostId(1)).unwrap().raft.metrics().borrow_watched().state.is_leader()
+        );
         assert!(leader_and_term(world, HostId(2)).0.is_some_and(|leader| leader != HostId(1)));
     });
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::Ipv4AddrRange;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{run_seeded, seeds};
 use crate::HostId;
@@ -42,15 +42,15 @@ impl ScaleSimulation {
         let request = Request { host, session, serial, requests: vec![op] };
         self.requests.push(request.clone());
         let reply = self.apply(request.clone());
-        match Random.gen_range(0..1_000) {
+        match Random.random_range(0..1_000) {
             0..5 => {
                 let snapshot = serde_json::to_string(&self.state).unwrap();
                 self.state = serde_json::from_str(&snapshot).unwrap();
             }
-            5..100 => self.time = Duration::from_secs(Random.gen_range(0..1_000)),
+            5..100 => self.time = Duration::from_secs(Random.random_range(0..1_000)),
             _ => {}
         }
-        self.apply(self.requests[Random.gen_range(0..self.requests.len())].clone());
+        self.apply(self.requests[Random.random_range(0..self.requests.len())].clone());
         assert_eq!(self.apply(request), reply, "a request that comes twice is served once");
         let Reply::Done { mut answers, .. } = reply else { panic!("{reply:?}") };
         answers.remove(0).unwrap()
@@ -71,8 +71,8 @@ fn simulate() {
     }
     let mut blocks = Vec::new();
     while simulation.holders.len() < ADDRESS_COUNT {
-        let host = HostId(Random.gen_range(1..=HOST_COUNT));
-        let number = (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORK_COUNT;
+        let host = HostId(Random.random_range(1..=HOST_COUNT));
+        let number = (host.0 + 40 * Random.random_range(0..NETWORKS_PER_HOST)) % NETWORK_COUNT;
         let network = format!("net-{number}");
         let grant = simulation.allocate(host, AllocRequest::Lease { network, v6: false });
         let Grant::Addresses { network, first: IpAddr::V4(first), last: IpAddr::V4(last) } = grant
@@ -83,8 +83,8 @@ fn simulate() {
             assert_eq!(simulation.holders.insert(address.into(), host), None, "{address}");
         }
         blocks.push((host, network, first, last));
-        if Random.gen_range(0..2) == 0 {
-            let index = Random.gen_range(0..blocks.len());
+        if Random.random_range(0..2) == 0 {
+            let index = Random.random_range(0..blocks.len());
             let (host, network, first, last) = blocks.swap_remove(index);
             for address in Ipv4AddrRange::new(first, last) {
                 simulation.holders.remove(&address.into());

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use openraft::BasicNode;
-use openraft::error::Fatal;
-use rand::Rng;
-use rand::seq::SliceRandom;
+use openraft::errors::Fatal;
+use rand::RngExt;
+use rand::seq::IndexedRandom;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -111,7 +111,7 @@ impl World {
     /// Applies the effect of a process crash or a power loss to a worker's disk. The caller aborts
     /// the worker's tasks.
     pub(super) fn crash_disk(&self, id: HostId) {
-        let loses_power = Random.r#gen();
+        let loses_power = Random.random();
         let apply_fault = |disk: &mut Disk| {
             *disk = if loses_power { disk.after_power_loss() } else { disk.after_process_crash() };
             disk.set_full(false);
@@ -122,9 +122,9 @@ impl World {
     /// With probability one half, starts to fill the host's disk, so that the following crash
     /// interrupts a write.
     pub(super) async fn prepare_crash(&self, id: HostId) {
-        if Random.r#gen() {
+        if Random.random() {
             self.fill_disk(id);
-            sleep(Duration::from_millis(Random.gen_range(0..500))).await;
+            sleep(Duration::from_millis(Random.random_range(0..500))).await;
         }
     }
 
@@ -216,8 +216,8 @@ impl World {
 
     /// Delivers a message after a random delay, or loses it.
     async fn deliver(&self, from: HostId, to: HostId) -> Result<(), MessageLost> {
-        sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
-        let is_dropped = Random.gen_range(0..1_000) < self.loss_per_mille.get();
+        sleep(Duration::from_micros(Random.random_range(100..20_000))).await;
+        let is_dropped = Random.random_range(0..1_000) < self.loss_per_mille.get();
         let is_blocked = self.blocked_paths.borrow().contains(&(from, to));
         if is_dropped || is_blocked { Err(MessageLost) } else { Ok(()) }
     }
@@ -262,11 +262,11 @@ impl RaftLink for SimulatedLink {
         let serve_rpc =
             async move |manager: Manager| manager.handle_rpc(path, &body).await.unwrap();
         if [APPEND_PATH, VOTE_PATH].contains(&path)
-            && Random.gen_range(0..1_000) < world.duplicates_per_mille.get()
+            && Random.random_range(0..1_000) < world.duplicates_per_mille.get()
         {
             let handle = serve_rpc.clone();
             spawn_local(async move {
-                sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;
+                sleep(Duration::from_millis(Random.random_range(0..3_000))).await;
                 let _ = world.call(link, handle).await;
             });
         }

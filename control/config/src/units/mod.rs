@@ -167,15 +167,27 @@ macro_rules! quantity {
 
 quantity!(
     /// An amount of memory in bytes: `"64KiB"`, `"512MiB"`.
-    Size, bytes, SIZE_UNITS, spelling::size_scale, SIZE_UNIT_NAMES
+    Size,
+    bytes,
+    SIZE_UNITS,
+    spelling::size_scale,
+    SIZE_UNIT_NAMES
 );
 quantity!(
     /// A rate in bits per second: `"1Gbps"`.
-    BitRate, bits_per_second, BIT_RATE_UNITS, spelling::bit_rate_scale, BIT_RATE_NAMES
+    BitRate,
+    bits_per_second,
+    BIT_RATE_UNITS,
+    spelling::bit_rate_scale,
+    BIT_RATE_NAMES
 );
 quantity!(
     /// A rate in packets per second: `"1000pps"`.
-    PacketRate, packets_per_second, PACKET_RATE_UNITS, spelling::packet_rate_scale, PACKET_RATE_NAMES
+    PacketRate,
+    packets_per_second,
+    PACKET_RATE_UNITS,
+    spelling::packet_rate_scale,
+    PACKET_RATE_NAMES
 );
 
 /// Parses one number with its unit from the start of `rest`. Returns the value in the smallest

@@ -209,8 +209,7 @@ impl Daemon {
         };
         let model = self.local.model();
         let may_hold = !self.floating.is_leaving && !shared.is_drained(host);
-        let fitness_at =
-            |address| Some(fitness(model, services.get(&address)?)).filter(|_| may_hold);
+        let fitness_at = |address| may_hold.then_some(fitness(model, services.get(&address)?));
         self.floating.enter_elections(elections, host, fitness_at);
     }
 }

@@ -53,7 +53,7 @@ pub enum Error {
     #[error(transparent)]
     Worker(#[from] WorkerError),
     #[error("cannot start the capture: {0}")]
-    Write(#[from] pcap_file::PcapError),
+    Write(#[from] pcap_file::pcapng::PcapNgWriteError),
 }
 
 /// A snap length that never truncates a frame.

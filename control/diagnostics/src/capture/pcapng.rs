@@ -7,14 +7,15 @@ use std::time::Duration;
 use dataplane::offload::{Checksum, Offload};
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::{
-    InterfaceDescriptionBlock, InterfaceDescriptionOption,
+    InterfaceDescriptionBlock, InterfaceDescriptionOption, InterfaceTsResolution,
 };
 use pcap_file::pcapng::blocks::interface_statistics::{
     InterfaceStatisticsBlock, InterfaceStatisticsOption,
 };
+use pcap_file::pcapng::blocks::opt_common::CommonOption::Comment;
 use pcap_file::pcapng::blocks::section_header::{SectionHeaderBlock, SectionHeaderOption};
-use pcap_file::pcapng::{PcapNgBlock, PcapNgWriter};
-use pcap_file::{DataLink, Endianness, PcapError};
+use pcap_file::pcapng::{PcapNgBlock, PcapNgWriteError, PcapNgWriter};
+use pcap_file::{DataLink, Endianness};
 use pipelines::observe::capture::{Event, Record};
 
 use crate::trace::drop_text;
@@ -38,8 +39,6 @@ pub(super) struct Statistics {
     pub(super) comment: Option<String>,
 }
 
-/// The timestamp resolution as a negative power of ten (`if_tsresol`).
-const NANOSECOND_RESOLUTION: u8 = 9;
 /// The direction in `epb_flags`.
 const FLAG_INBOUND: u32 = 1;
 const FLAG_OUTBOUND: u32 = 2;
@@ -47,7 +46,7 @@ const FLAG_OUTBOUND: u32 = 2;
 impl Pcapng {
     /// Starts a section. `clock_origin` is the wall-clock time at which the workers' clock was
     /// zero.
-    pub(super) fn new(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapError> {
+    pub(super) fn new(clock_origin: Duration, snaplen: u32) -> Result<Self, PcapNgWriteError> {
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
             endianness: Endianness::Little,
@@ -63,7 +62,7 @@ impl Pcapng {
         let options = vec![
             IfName(Cow::Borrowed(name)),
             IfDescription(Cow::Borrowed(description)),
-            IfTsResol(NANOSECOND_RESOLUTION),
+            IfTsResol(InterfaceTsResolution::NANO),
         ];
         let linktype = DataLink::ETHERNET;
         let snaplen = self.snaplen;
@@ -75,11 +74,11 @@ impl Pcapng {
     }
 
     pub(super) fn write_frame(&mut self, interface: u32, record: &Record, bytes: &[u8]) {
-        use EnhancedPacketOption::{Comment, Flags};
+        use EnhancedPacketOption::{Common, Flags};
         let direction = if record.event == Event::Sent { FLAG_OUTBOUND } else { FLAG_INBOUND };
         let mut options = vec![Flags(direction)];
-        options.extend(drop_comment(record.event).map(|text| Comment(text.into())));
-        options.extend(offload_comment(record.offload).map(|text| Comment(text.into())));
+        options.extend(drop_comment(record.event).map(|text| Common(Comment(text.into()))));
+        options.extend(offload_comment(record.offload).map(|text| Common(Comment(text.into()))));
         self.write_block(EnhancedPacketBlock {
             interface_id: interface,
             timestamp: self.clock_origin + Duration::from(record.at),
@@ -91,19 +90,22 @@ impl Pcapng {
 
     pub(super) fn write_statistics(&mut self, interface: u32, statistics: &Statistics) {
         use InterfaceStatisticsOption::{
-            Comment, IsbEndTime, IsbIfDrop, IsbIfRecv, IsbStartTime, IsbUsrDeliv,
+            Common, IsbEndTime, IsbIfDrop, IsbIfRecv, IsbStartTime, IsbUsrDeliv,
         };
         let Statistics { time_span: [start, end], written, missed, ref comment } = *statistics;
         let mut options = vec![
-            IsbStartTime(isb_timestamp(start)),
-            IsbEndTime(isb_timestamp(end)),
+            IsbStartTime(start),
+            IsbEndTime(end),
             IsbIfRecv(written + missed),
             IsbIfDrop(missed),
             IsbUsrDeliv(written),
         ];
-        options.extend(comment.as_deref().map(|text| Comment(Cow::Borrowed(text))));
-        let timestamp = isb_timestamp(end);
-        self.write_block(InterfaceStatisticsBlock { interface_id: interface, timestamp, options });
+        options.extend(comment.as_deref().map(|text| Common(Comment(text.into()))));
+        self.write_block(InterfaceStatisticsBlock {
+            interface_id: interface,
+            timestamp: end,
+            options,
+        });
     }
 
     pub(super) fn buffered_len(&self) -> usize {
@@ -118,12 +120,6 @@ impl Pcapng {
         let result = self.writer.write_pcapng_block(block);
         debug_assert!(result.is_ok(), "writing to memory cannot fail, and the interface exists");
     }
-}
-
-/// Encodes a timestamp for a statistics block, which needs the high 32 bits first in any byte
-/// order. The library writes one 64-bit number, so the halves are swapped here.
-fn isb_timestamp(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).rotate_left(32)
 }
 
 fn drop_comment(event: Event) -> Option<String> {

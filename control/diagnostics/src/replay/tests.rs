@@ -14,7 +14,7 @@ use dataplane::ids::MacAddr;
 use dataplane::wire::testing::build;
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
-use pcap_file::TsResolution;
+use pcap_file::pcap::PcapTsResolution;
 use pcap_file::pcap::{PcapHeader, PcapPacket, PcapReader, PcapWriter};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -101,8 +101,8 @@ impl Replay {
         let mut frames = Vec::new();
         while let Some(record) = reader.next_packet() {
             let record = record.unwrap();
-            let time = record.timestamp - Duration::from_secs(START_SECONDS);
-            frames.push((u64::try_from(time.as_nanos()).unwrap(), record.data.into_owned()));
+            let time = record.timestamp() - Duration::from_secs(START_SECONDS);
+            frames.push((u64::try_from(time.as_nanos()).unwrap(), record.data().to_vec()));
         }
         frames
     }
@@ -133,14 +133,15 @@ fn memory_port(network: &str, name: &str, mac: [u8; 6], addresses: &[impl Debug]
 }
 
 fn to_pcap<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
-    let header = PcapHeader { ts_resolution: TsResolution::NanoSecond, ..PcapHeader::default() };
+    let header =
+        PcapHeader { ts_resolution: PcapTsResolution::NanoSecond, ..PcapHeader::default() };
     let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
     for (_, time_ns, bytes) in frames_in {
         let time = Duration::from_secs(START_SECONDS) + Duration::from_nanos(*time_ns);
         let length = u32::try_from(bytes.len()).unwrap();
-        writer.write_packet(&PcapPacket::new(time, length, bytes)).unwrap();
+        writer.write_packet(&PcapPacket::new(time, length, bytes).unwrap()).unwrap();
     }
-    writer.into_writer()
+    writer.into_inner()
 }
 
 fn udp(source: [u8; 6], destination: [u8; 6], from: [u8; 4], to: [u8; 4]) -> Vec<u8> {

@@ -93,7 +93,7 @@ impl Pool {
         let number = blocks
             .map(|end| end.saturating_sub((BLOCK_LEN - 1).into()).max(first)..=end)
             .filter(|block| *block.end() == last || is_free(block.start()))
-            .chain([first..=last])
+            .chain(std::iter::once(first..=last))
             .find_map(|mut block| block.rfind(is_free))?;
         Some(self.with_prefix(from_number(number, self.family())))
     }

@@ -37,7 +37,7 @@ impl StaticAddresses {
             args.flatten().unwrap_or_default().with_fallback(Self::parse_cni_args(cni_args));
         let chosen = from_runtime.with_fallback(fallbacks);
         // An IPAM plugin reads the IP addresses itself.
-        chosen.check(Some(subnets).filter(|_| !has_ipam))?;
+        chosen.check((!has_ipam).then_some(subnets))?;
         Ok(chosen)
     }
 

@@ -46,8 +46,8 @@ pub fn answer(
         return Some(srv_response(&name_match, port, protocol, question));
     }
     let arpa_prefix = question.name.parse_arpa_name().ok()?;
-    let address = Some(arpa_prefix.addr())
-        .filter(|_| arpa_prefix.prefix_len() == arpa_prefix.max_prefix_len())?;
+    let address =
+        (arpa_prefix.prefix_len() == arpa_prefix.max_prefix_len()).then_some(arpa_prefix.addr())?;
     match zones.called(scope, address) {
         Some(name) => Some(ptr_response(&name, question)),
         None => zones.owns(scope, address).then(|| nxdomain(&question.name)),

@@ -247,7 +247,9 @@ impl Request {
         bytes.truncate(record_ends[rr_counts.iter().sum::<usize>()]);
         bytes.extend(opt);
         rr_counts[2] += usize::from(self.dnssec_ok.is_some());
-        for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(rr_counts) {
+        for (field, count) in
+            bytes[HEADER_LEN - 6..HEADER_LEN].as_chunks_mut::<2>().0.iter_mut().zip(rr_counts)
+        {
             field.copy_from_slice(&u16::try_from(count).ok()?.to_be_bytes());
         }
         Some(bytes)

@@ -31,7 +31,7 @@ use dataplane::ids::{PortId, SegmentId};
 use dataplane::pipeline::Egress;
 use dataplane::wire::membership::ReceivedMessage;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::deadlines::Deadlines;
 use network::Network;
@@ -275,6 +275,6 @@ impl Default for Context {
 
 impl Context {
     fn random_deadline(&mut self, limit: Duration) -> Duration {
-        self.now + self.random.gen_range(Duration::ZERO..=limit)
+        self.now + self.random.random_range(Duration::ZERO..=limit)
     }
 }

@@ -119,7 +119,7 @@ fn read_key_file(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Erro
         |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let parse_octet = |pair: &[u8]| Some(parse_digit(pair[0])? << 4 | parse_digit(pair[1])?);
     let mut secret = Zeroizing::new(vec![0; length]);
-    for (byte, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
+    for (byte, pair) in secret.iter_mut().zip(digits.as_chunks::<2>().0) {
         *byte = parse_octet(pair).ok_or_else(format_error)?;
     }
     Ok(secret)

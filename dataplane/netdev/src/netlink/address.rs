@@ -111,7 +111,7 @@ impl Netlink {
     /// Like [`Netlink::add_address`], without the prefix route.
     pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let mut message = address_message(index, address);
-        let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+        let flags = AddressFlags::NoDad | AddressFlags::NoPrefixRoute;
         message.attributes.push(AddressAttribute::Flags(flags));
         self.install_address(address.0, message)
     }
@@ -186,7 +186,7 @@ impl Netlink {
 
     fn delete_default_route(&mut self, mut route: RouteMessage, index: u32) -> Result<(), Error> {
         // In a delete request, the scope `NoWhere` matches a route of any scope.
-        route.header.scope = RouteScope::NoWhere;
+        route.header.scope = RouteScope::Nowhere;
         route.header.kind = RouteType::Unspec;
         let request = RouteNetlinkMessage::DelRoute(route);
         // These errors mean that the route does not exist, for example because IPv6 is disabled.
@@ -224,15 +224,12 @@ pub(super) fn default_prefix(v6: bool) -> Prefix {
 
 pub(super) fn route_message(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
     let mut route = RouteMessage::default();
-    route.header = RouteHeader {
-        address_family: address_family(destination.0),
-        destination_prefix_length: destination.1,
-        table: RouteHeader::RT_TABLE_MAIN,
-        protocol: RouteProtocol::Static,
-        scope: if via.is_some() { RouteScope::Universe } else { RouteScope::Link },
-        kind: RouteType::Unicast,
-        ..RouteHeader::default()
-    };
+    route.header.address_family = address_family(destination.0);
+    route.header.destination_prefix_length = destination.1;
+    route.header.table = RouteHeader::RT_TABLE_MAIN;
+    route.header.protocol = RouteProtocol::Static;
+    route.header.scope = if via.is_some() { RouteScope::Universe } else { RouteScope::Link };
+    route.header.kind = RouteType::Unicast;
     route.attributes.push(RouteAttribute::Destination(destination.0.into()));
     route.attributes.push(RouteAttribute::Oif(index));
     route.attributes.extend(via.map(|hop| RouteAttribute::Gateway(hop.into())));
@@ -256,7 +253,7 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
     message.header.index = index;
     message.header.family = address_family(address);
     message.header.prefix_len = prefix_len;
-    message.header.flags = AddressHeaderFlags::Nodad;
+    message.header.flags = AddressHeaderFlags::NoDad;
     message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
     message
 }

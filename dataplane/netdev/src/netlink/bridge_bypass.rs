@@ -5,13 +5,11 @@
 //! to the same bridge, and drop it if its destination is behind the port that it came from.
 
 use netlink_packet_core::NLM_F_CREATE;
-use netlink_packet_route::RouteNetlinkMessage::{
-    DelTrafficFilter, GetTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
-};
+use netlink_packet_route::RouteNetlinkMessage::{DelFilter, GetFilter, NewFilter, NewQdisc};
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcFilterU32Option, TcMirror, TcMirrorActionType, TcOption, TcU32Key, TcU32Selector,
-    TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcFilterU32Option, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
+    TcU32Selector, TcU32SelectorFlags,
 };
 
 use super::qdisc::{BRIDGE_BYPASS, clsact_message};
@@ -23,14 +21,14 @@ impl Netlink {
     /// Whether the port has the filters.
     pub fn has_bridge_bypass(&mut self, port: &Link) -> Result<bool, Error> {
         let context = Context { operation: "read the tc filters of", device: &port.name };
-        let request = GetTrafficFilter(BRIDGE_BYPASS.message(port.index, 0, Vec::new()));
+        let request = GetFilter(BRIDGE_BYPASS.message(port.index, 0, Vec::new()));
         Ok(!self.dump(context, &request)?.is_empty())
     }
 
     /// Adds the filters, for the present MAC address of `bridge`.
     pub fn add_bridge_bypass(&mut self, port: &Link, bridge: &Link) -> Result<(), Error> {
         let operation = "add a `u32` filter with the action `mirred` to";
-        self.add_if_missing(operation, port.index, NewQueueDiscipline(clsact_message(port.index)))?;
+        self.add_if_missing(operation, port.index, NewQdisc(clsact_message(port.index)))?;
         for ether_type in IP_ETHER_TYPES {
             let options = [
                 TcFilterU32Option::Selector(select_frames_for(bridge, ether_type)),
@@ -40,7 +38,7 @@ impl Netlink {
                 TcAttribute::Kind("u32".to_owned()),
                 TcAttribute::Options(options.map(TcOption::U32).into()),
             ];
-            let request = NewTrafficFilter(BRIDGE_BYPASS.message(port.index, 0, attributes));
+            let request = NewFilter(BRIDGE_BYPASS.message(port.index, 0, attributes));
             self.modify_device(operation, port.index, request, NLM_F_CREATE)?;
         }
         Ok(())
@@ -48,7 +46,7 @@ impl Netlink {
 
     /// Removes the filters, which must exist.
     pub fn remove_bridge_bypass(&mut self, port: &Link) -> Result<(), Error> {
-        let request = DelTrafficFilter(BRIDGE_BYPASS.message(port.index, 0, Vec::new()));
+        let request = DelFilter(BRIDGE_BYPASS.message(port.index, 0, Vec::new()));
         self.modify_device("remove a tc filter from", port.index, request, 0)
     }
 }
@@ -68,20 +66,18 @@ fn select_frames_for(bridge: &Link, ether_type: u32) -> TcU32Selector {
         key.mask = mask;
         key.val = value;
         selector.keys.push(key);
-        selector.nkeys += 1;
     }
     selector
 }
 
 fn redirect_to_ingress(device: &Link) -> TcAction {
-    let mut redirect = TcMirror::default();
-    redirect.generic.action = TcActionType::Stolen;
-    redirect.eaction = TcMirrorActionType::IngressRedir;
-    redirect.ifindex = device.index;
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Stolen;
+    let redirect = TcMirror::new(generic, TcMirrorActionType::IngressRedir, device.index);
     let mut action = TcAction::default();
     action.attributes = vec![
         TcActionAttribute::Kind("mirred".to_owned()),
-        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(
+        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Params(
             redirect,
         ))]),
     ];

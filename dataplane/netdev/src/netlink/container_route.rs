@@ -51,7 +51,7 @@ impl Netlink {
             route.header.table = RouteHeader::RT_TABLE_UNSPEC;
             route.attributes.push(RouteAttribute::Table(table));
         }
-        let metrics = [options.mtu.map(RouteMetric::Mtu), options.advmss.map(RouteMetric::Advmss)];
+        let metrics = [options.mtu.map(RouteMetric::Mtu), options.advmss.map(RouteMetric::AdvMss)];
         let metrics: Vec<_> = metrics.into_iter().flatten().collect();
         if !metrics.is_empty() {
             route.attributes.push(RouteAttribute::Metrics(metrics));

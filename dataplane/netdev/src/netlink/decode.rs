@@ -3,7 +3,7 @@
 //! object, or fail a whole dump.
 
 use netlink_packet_core::{
-    DecodeError, NetlinkDeserializable, NetlinkMessage, NetlinkSerializable,
+    DecodeError, NetlinkDeserializable, NetlinkMessage, NetlinkMessagePayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 
@@ -31,7 +31,7 @@ const LINK_ATTRIBUTES: [u16; 13] = [
 type Decoded<M> = Result<NetlinkMessage<M>, DecodeError>;
 
 /// A netlink payload that can be encoded and decoded.
-pub(super) trait Message: NetlinkSerializable + NetlinkDeserializable {
+pub(super) trait Message: NetlinkMessagePayload + NetlinkDeserializable {
     /// Decodes one message, with its netlink header.
     fn decode(bytes: &[u8]) -> Decoded<Self> {
         NetlinkMessage::deserialize(bytes)

@@ -188,7 +188,7 @@ impl Netlink {
     pub fn remove_route(&mut self, destination: Prefix, index: u32) -> Result<(), Error> {
         let mut route = route_message(destination, None, index);
         // In a delete request, the scope `NoWhere` matches a route of any scope.
-        route.header.scope = RouteScope::NoWhere;
+        route.header.scope = RouteScope::Nowhere;
         self.remove_if_present("remove a route through", index, DelRoute(route), &[Errno::SRCH])
     }
 }

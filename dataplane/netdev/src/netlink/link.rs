@@ -99,7 +99,7 @@ impl Netlink {
             match attribute {
                 LinkAttribute::Link(peer) => request.header.index = peer,
                 LinkAttribute::LinkNetNsId(id) => {
-                    request.attributes.push(LinkAttribute::IfNetnsId(id))
+                    request.attributes.push(LinkAttribute::IfNetNsId(id))
                 }
                 _ => {}
             }
@@ -289,7 +289,7 @@ impl Netlink {
         let mut peer_attrs = queue_attributes(queues);
         peer_attrs.push(LinkAttribute::IfName(peer.to_owned()));
         peer_attrs.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
-        let data = InfoData::Veth(InfoVeth::Peer(link_message(0, peer_attrs)));
+        let data = InfoData::Veth(vec![InfoVeth::Peer(link_message(0, peer_attrs))]);
         let request =
             new_link_request(index, name, InfoKind::Veth, Some(data), queue_attributes(queues));
         self.modify(

@@ -72,7 +72,7 @@ impl MetricRoute {
             route.header.protocol = RouteProtocol::Kernel;
         }
         if self.via.is_some() {
-            route.header.flags = RouteFlags::Onlink;
+            route.header.flags = RouteFlags::OnLink;
         } else {
             route.header.kind = RouteType::Unreachable;
             route.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));

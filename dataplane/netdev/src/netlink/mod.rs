@@ -38,8 +38,8 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload,
+    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use rustix::io::Errno;
@@ -244,7 +244,7 @@ impl Netlink {
         flags: u16,
         visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
-        let datagram = self.encode([(message, flags)]);
+        let datagram = self.encode(context, [(message, flags)])?;
         self.send_and_receive(context, &datagram, &mut |object| {
             visit(object);
             true
@@ -252,7 +252,11 @@ impl Netlink {
     }
 
     /// Encodes messages into one netlink datagram, all with the same new sequence number.
-    fn encode<M: Message>(&mut self, messages: impl IntoIterator<Item = (M, u16)>) -> Vec<u8> {
+    fn encode<M: Message>(
+        &mut self,
+        context: Context<'_>,
+        messages: impl IntoIterator<Item = (M, u16)>,
+    ) -> Result<Vec<u8>, Error> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut datagram = Vec::new();
         for (message, flags) in messages {
@@ -260,12 +264,10 @@ impl Netlink {
             let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
             message.header.flags = NLM_F_REQUEST | flags;
             message.header.sequence_number = self.sequence;
-            message.finalize();
-            let start = datagram.len();
-            datagram.resize(start + message.buffer_len(), 0);
-            message.serialize(&mut datagram[start..]);
+            let invalid = |error| io::Error::new(io::ErrorKind::InvalidInput, error);
+            message.emit(&mut datagram).map_err(|error| context.kernel_error(invalid(error)))?;
         }
-        datagram
+        Ok(datagram)
     }
 
     /// Sends a request, and passes the objects of the response to `visit` until it returns false.
@@ -308,11 +310,11 @@ impl Context<'_> {
     ) -> Result<bool, Error> {
         match payload {
             NetlinkPayload::InnerMessage(object) => Ok(!visit(object)),
-            NetlinkPayload::Error(response) if response.code.is_some() => {
+            NetlinkPayload::Error(response) if !response.is_ack() => {
                 Err(self.kernel_error(response.to_io()))
             }
-            NetlinkPayload::Done(status) if status.code != 0 => {
-                Err(self.kernel_error(io::Error::from_raw_os_error(status.code.saturating_abs())))
+            NetlinkPayload::Done(status) if let Some(code @ ..0) = status.code => {
+                Err(self.kernel_error(io::Error::from_raw_os_error(code.saturating_abs())))
             }
             NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => Ok(true),
             NetlinkPayload::Overrun(_) => Err(self.socket_error(Errno::NOBUFS)),

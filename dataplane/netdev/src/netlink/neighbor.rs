@@ -239,7 +239,7 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
         }
     }
     let state = message.header.state;
-    let is_static = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
+    let is_static = matches!(state, NeighbourState::Permanent | NeighbourState::NoArp)
         || message.header.flags.contains(NeighbourFlags::ExtLearned);
     let resolution = match (state, mac) {
         (NeighbourState::Failed, _) => Resolution::Silent,

@@ -59,7 +59,7 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
 
 #[cfg(test)]
 mod tests {
-    use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
+    use netlink_packet_core::{Emitable, NetlinkDeserializable, NetlinkHeader};
 
     use super::*;
     use crate::testing::TempNetns;
@@ -82,8 +82,8 @@ mod tests {
         let attributes =
             (1..).zip(values).flat_map(|(kind, value)| attribute(kind, value)).collect();
         let message = RawMessage { kind: 257, header: [67, 1, 0, 0], attributes };
-        let mut bytes = vec![0xff; message.buffer_len()];
-        message.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        message.emit(&mut bytes).unwrap();
         let mut header = NetlinkHeader::default();
         header.message_type = 257;
         let decoded = RawMessage::deserialize(&header, &bytes).unwrap();

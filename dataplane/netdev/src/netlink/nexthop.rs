@@ -111,7 +111,7 @@ mod tests {
         ) {
             let length = u32::try_from(content.len() + 16).unwrap();
             let header = [&length.to_ne_bytes()[..], &RTM_NEWNEXTHOP.to_ne_bytes(), &[0; 10]].concat();
-            let response = NetlinkMessage::<NextHopMessage>::deserialize(&[header, content].concat());
+            let response = NetlinkMessage::<NextHopMessage>::deserialize([header, content].concat());
             let is_decoded = response.is_ok();
             prop_assert!(!is_decoded || length >= 24);
             if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {

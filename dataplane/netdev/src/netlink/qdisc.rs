@@ -3,7 +3,7 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage::{self, NewQueueDiscipline, NewTrafficFilter};
+use netlink_packet_route::RouteNetlinkMessage::{self, NewFilter, NewQdisc};
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
@@ -46,7 +46,7 @@ impl FilterList {
         const ETH_P_ALL: u16 = 3;
         let mut message = TcMessage::default();
         message.header.index = index.cast_signed();
-        message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: self.hook };
+        message.header.parent = TcHandle::new(TcHandle::CLSACT.major, self.hook);
         message.header.handle = handle.into();
         message.header.info = self.priority << 16 | u32::from(ETH_P_ALL.to_be());
         message.attributes = attributes;
@@ -109,14 +109,14 @@ impl Netlink {
     /// length: 24 MB of kernel memory at a length of 4,096. They stay empty, since the TAP driver
     /// queues or drops packets and never pushes back.
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
-        let request = NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, NO_QUEUE));
+        let request = NewQdisc(qdisc_message(index, TcHandle::ROOT, NO_QUEUE));
         self.modify_device("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Sets a FIFO root qdisc, which holds packets while the driver is busy, as on hardware. A veth
     /// has none by default, and drops them.
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
-        let request = NewQueueDiscipline(qdisc_message(index, TcHandle::ROOT, FIFO));
+        let request = NewQdisc(qdisc_message(index, TcHandle::ROOT, FIFO));
         self.modify_device("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
@@ -165,7 +165,7 @@ impl Netlink {
         let context = Context { operation: "remove a tc program from", device: &device_name };
         for list in lists {
             let filter = list.message(index, handle, vec![TcAttribute::Kind("bpf".to_owned())]);
-            let result = self.modify(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+            let result = self.modify(context, RouteNetlinkMessage::DelFilter(filter), 0);
             // `EINVAL` means that the hook has no filter, or has a filter of another kind at this
             // priority.
             ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
@@ -173,13 +173,13 @@ impl Netlink {
         for list in [LAST_INGRESS, LAST_EGRESS] {
             let mut request = list.message(index, 0, Vec::new());
             request.header.info = 0;
-            if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(request))?.is_empty() {
+            if !self.dump(context, &RouteNetlinkMessage::GetFilter(request))?.is_empty() {
                 return Ok(());
             }
         }
         // Delete the now empty `clsact` qdisc. That fails with `EINVAL` if the filter was on an
         // `ingress` qdisc instead.
-        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact_message(index));
+        let qdisc = RouteNetlinkMessage::DelQdisc(clsact_message(index));
         ignore_errnos(&[Errno::INVAL], self.modify(context, qdisc, 0))
     }
 
@@ -191,10 +191,10 @@ impl Netlink {
         classifier: Classifier<'_>,
     ) -> Result<(), Error> {
         let operation = "attach a tc program to";
-        self.add_if_missing(operation, index, NewQueueDiscipline(clsact_message(index)))?;
+        self.add_if_missing(operation, index, NewQdisc(clsact_message(index)))?;
         let options = TcAttribute::Options(classifier.options().map(TcOption::Bpf).into());
         let attributes = vec![TcAttribute::Kind("bpf".to_owned()), options];
-        let request = NewTrafficFilter(list.message(index, handle, attributes));
+        let request = NewFilter(list.message(index, handle, attributes));
         self.modify_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }

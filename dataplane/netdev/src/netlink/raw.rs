@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
+use netlink_packet_core::{
+    DecodeError, EmitWriter, Emitable, EncodeError, NetlinkDeserializable, NetlinkHeader,
+    NetlinkMessagePayload,
+};
 
 /// The mask that removes the flag bits from a netlink attribute's type (`NLA_TYPE_MASK`).
 const TYPE_MASK: u16 = 0x3fff;
@@ -16,24 +19,21 @@ pub(super) struct RawMessage<const N: usize> {
     pub attributes: Vec<u8>,
 }
 
-impl<const N: usize> NetlinkSerializable for RawMessage<N> {
+impl<const N: usize> NetlinkMessagePayload for RawMessage<N> {
     fn message_type(&self) -> u16 {
         self.kind
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        N + self.attributes.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer[..N].copy_from_slice(&self.header);
-        buffer[N..self.buffer_len()].copy_from_slice(&self.attributes);
+impl<const N: usize> Emitable for RawMessage<N> {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        out.append(&self.header);
+        out.append(&self.attributes);
+        Ok(())
     }
 }
 
 impl<const N: usize> NetlinkDeserializable for RawMessage<N> {
-    type Error = DecodeError;
-
     fn deserialize(netlink: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let (header, attributes) = payload.split_first_chunk().ok_or("the header is truncated")?;
         Ok(Self { kind: netlink.message_type, header: *header, attributes: attributes.to_vec() })

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopFlags,
-    RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopAttribute,
+    RouteNextHopFlags, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -252,13 +252,20 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
     let mut route = Route::default();
     // For a route with a single next hop, the next-hop flags are the low byte of the route's flags.
     let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
-    let single_hop =
-        parse_hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
-    route.hops.extend(single_hop);
+    let mut device = None;
+    let mut hop_attributes = Vec::new();
     for attribute in message.attributes {
         match attribute {
-            RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|path| {
-                parse_hop(Some(path.interface_index), path.hops, path.flags, &path.attributes)
+            RouteAttribute::Oif(index) => device = Some(index),
+            RouteAttribute::Gateway(via) => {
+                hop_attributes.push(RouteNextHopAttribute::Gateway(via))
+            }
+            RouteAttribute::Via(via) => hop_attributes.push(RouteNextHopAttribute::Via(via)),
+            RouteAttribute::EncapType(kind) => {
+                hop_attributes.push(RouteNextHopAttribute::EncapType(kind))
+            }
+            RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().map(|path| {
+                parse_hop(path.interface_index, path.hops, path.flags, &path.attributes)
             })),
             RouteAttribute::PrefSource(source) => route.source = to_ip_addr(&source),
             RouteAttribute::Metrics(metrics) => {
@@ -270,33 +277,31 @@ fn parse_route(message: RouteMessage) -> Result<Route, NoRoute> {
             _ => {}
         }
     }
+    let flags = RouteNextHopFlags::from_bits_retain(bits);
+    route.hops.extend(device.map(|device| parse_hop(device, 0, flags, &hop_attributes)));
     Ok(route)
 }
 
-/// Parses a next hop from route attributes; `None` if there is no egress device in the attributes
-/// or in `device`.
 fn parse_hop(
-    device: Option<u32>,
+    device: u32,
     weight_minus_one: u8,
     flags: RouteNextHopFlags,
-    attributes: &[RouteAttribute],
-) -> Option<NextHop> {
-    let mut device = device;
+    attributes: &[RouteNextHopAttribute],
+) -> NextHop {
     let mut gateway = None;
     let mut is_encapsulated = false;
     for attribute in attributes {
         match attribute {
-            RouteAttribute::Oif(index) => device = Some(*index),
-            RouteAttribute::Gateway(via) => gateway = to_ip_addr(via),
-            RouteAttribute::Via(RouteVia::Inet(via)) => gateway = Some((*via).into()),
-            RouteAttribute::Via(RouteVia::Inet6(via)) => gateway = Some((*via).into()),
-            RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => is_encapsulated = true,
+            RouteNextHopAttribute::Gateway(via) => gateway = to_ip_addr(via),
+            RouteNextHopAttribute::Via(RouteVia::Inet(via)) => gateway = Some((*via).into()),
+            RouteNextHopAttribute::Via(RouteVia::Inet6(via)) => gateway = Some((*via).into()),
+            RouteNextHopAttribute::EncapType(_) => is_encapsulated = true,
             _ => {}
         }
     }
-    let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
+    let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::LinkDown);
     let state = NextHopState::from_flags(is_down, is_encapsulated);
-    Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, state })
+    NextHop { device, gateway, weight: u16::from(weight_minus_one) + 1, state }
 }
 
 pub(super) fn to_ip_addr(attribute: &RouteAddress) -> Option<IpAddr> {

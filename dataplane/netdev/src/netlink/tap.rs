@@ -1,14 +1,8 @@
 //! Reads who may open a TAP device, and how.
 
-use netlink_packet_core::Nla;
-use netlink_packet_route::link::{InfoData, LinkAttribute, LinkInfo};
+use netlink_packet_route::link::{InfoData, InfoTun, LinkAttribute, LinkInfo};
 
 use super::{Error, Netlink};
-
-/// Attributes of `linux/if_link.h`.
-const IFLA_TUN_OWNER: u16 = 1;
-const IFLA_TUN_GROUP: u16 = 2;
-const IFLA_TUN_MULTI_QUEUE: u16 = 7;
 
 /// The conditions for opening a TAP. A process without `CAP_NET_ADMIN` must match the user and the
 /// group, where they are set.
@@ -36,13 +30,10 @@ impl Netlink {
         });
         let mut access = TapAccess::default();
         for setting in settings {
-            let mut value = vec![0; setting.value_len()];
-            setting.emit_value(&mut value);
-            let id = value.first_chunk().copied().map(u32::from_ne_bytes);
-            match setting.kind() {
-                IFLA_TUN_OWNER => access.user = id,
-                IFLA_TUN_GROUP => access.group = id,
-                IFLA_TUN_MULTI_QUEUE => access.is_multi_queue = value != [0],
+            match setting {
+                InfoTun::Owner(id) => access.user = Some(id),
+                InfoTun::Group(id) => access.group = Some(id),
+                InfoTun::MultiQueue(is_set) => access.is_multi_queue = is_set,
                 _ => {}
             }
         }

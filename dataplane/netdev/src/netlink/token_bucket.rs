@@ -1,7 +1,7 @@
 //! Reads the settings of a `tbf` qdisc (`linux/pkt_sched.h`).
 
-use netlink_packet_core::Nla;
-use netlink_packet_route::RouteNetlinkMessage::{GetQueueDiscipline, NewQueueDiscipline};
+use netlink_packet_core::{EmitWriter, Nla};
+use netlink_packet_route::RouteNetlinkMessage::{GetQdisc, NewQdisc};
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 
 use super::raw::Attributes;
@@ -29,8 +29,8 @@ impl Netlink {
             return Ok(None);
         }
         let context = Context { operation: "read the qdisc of", device: &link.name };
-        for message in self.dump(context, &GetQueueDiscipline(TcMessage::default()))? {
-            let NewQueueDiscipline(qdisc) = message else { continue };
+        for message in self.dump(context, &GetQdisc(TcMessage::default()))? {
+            let NewQdisc(qdisc) = message else { continue };
             if qdisc.header.index == link.index.cast_signed()
                 && qdisc.header.parent == TcHandle::ROOT
             {
@@ -45,8 +45,8 @@ fn parse_options(attribute: &TcAttribute) -> Option<TokenBucket> {
     let TcAttribute::Options(options) = attribute else { return None };
     // The library returns the options of a kind that it does not know as one attribute.
     let options = options.first()?;
-    let mut bytes = vec![0; options.value_len()];
-    options.emit_value(&mut bytes);
+    let mut bytes = Vec::new();
+    options.emit_value(&mut EmitWriter::new(&mut bytes)).ok()?;
     let parameters = Attributes(&bytes).bytes(TCA_TBF_PARMS)?;
     let field = |offset: usize| Some(u32::from_ne_bytes(*parameters.get(offset..)?.first_chunk()?));
     let large_rate = Attributes(&bytes).host_order_number(TCA_TBF_RATE64);

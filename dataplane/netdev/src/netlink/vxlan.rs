@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute};
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, VxlanPortRange};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -55,7 +55,7 @@ impl Netlink {
             InfoVxlan::CollectMetadata(true),
             // The source port range is small, because each source port needs one entry per peer in
             // the host's conntrack table.
-            InfoVxlan::PortRange((49_152, 49_152 + 64)),
+            InfoVxlan::PortRange(VxlanPortRange::new(49_152, 49_152 + 64)),
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),
         ];

@@ -138,7 +138,7 @@ impl Program {
             Mode::Hardware => return Err(Errno::OPNOTSUPP.into()),
         };
         let program = self.loaded_xdp()?;
-        let id = program.attach_to_if_index(index, mode)?;
+        let id = program.attach(index, mode)?;
         // Pinning fails on kernels without BPF links for XDP. The link is then dropped, which
         // detaches the program.
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;

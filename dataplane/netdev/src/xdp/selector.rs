@@ -83,7 +83,7 @@ impl Selector {
 
     /// With [`Selection::Reflected`], also selects what [`Selection::Stamps`] would.
     pub fn add_run(&mut self, run: u16, headers_len: u16) -> Result<(), Error> {
-        let result = self.keys.insert(u64::from(run), u32::from(headers_len), 0);
+        let result = self.keys.insert(&u64::from(run), &u32::from(headers_len), 0);
         result.map_err(self.device.wrap_error("add a run to the XDP program"))
     }
 
@@ -112,7 +112,7 @@ impl Selector {
             mode: Mode::Driver,
         };
         if let Selection::Fingerprints(keys) = selection {
-            keys.iter().try_for_each(|key| selector.keys.insert(key, 0, 0))?;
+            keys.iter().try_for_each(|key| selector.keys.insert(key, &0, 0))?;
         }
         Ok((selector, program))
     }

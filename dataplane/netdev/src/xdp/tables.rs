@@ -36,7 +36,7 @@ impl RuleMaps {
         self.tunnels.insert_changed(&desired.tunnels)?;
         self.ports.insert_changed(&desired.ports)?;
         self.addresses.insert_changed(&desired.addresses)?;
-        self.rule_kinds.set(0, desired.rule_kinds, 0)?;
+        self.rule_kinds.set(0, &desired.rule_kinds, 0)?;
         self.addresses.retain(&desired.addresses)?;
         self.ports.retain(&desired.ports)?;
         self.tunnels.retain(&desired.tunnels)?;

@@ -127,7 +127,7 @@ impl Table {
         let acquire = |value| is_reclaimable(value).then_some(self.own_entry);
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
             let Some(entry) = self.entry(slot) else { return };
-            if entry.fetch_update(Ordering::Acquire, Ordering::Relaxed, acquire).is_ok() {
+            if entry.try_update(Ordering::Acquire, Ordering::Relaxed, acquire).is_ok() {
                 // SAFETY: the entry was not `own_entry`, so this process had no `Frame` for the
                 // buffer, and only this thread has changed it.
                 give(unsafe { self.arena.frame(slot, owner) });

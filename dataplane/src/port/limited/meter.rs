@@ -102,7 +102,7 @@ impl Bucket {
             (start <= max_start).then(|| start.saturating_add(cost_ns))
         };
         let relaxed = Ordering::Relaxed;
-        let old_clock = self.virtual_time_ns.fetch_update(relaxed, relaxed, advance_clock).ok()?;
+        let old_clock = self.virtual_time_ns.try_update(relaxed, relaxed, advance_clock).ok()?;
         Some(Nanos(old_clock.max(min_start).max(now.0)))
     }
 }

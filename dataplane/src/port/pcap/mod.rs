@@ -13,8 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
-use pcap_file::{PcapError, TsResolution};
+use pcap_file::pcap::{PcapHeader, PcapPacket, PcapTsResolution, PcapWriteError, PcapWriter};
 
 use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
@@ -64,7 +63,7 @@ impl<W: Write> Capture<W> {
     /// A port that writes to `writer`, which is flushed when the port is closed.
     pub fn new(port: PortId, writer: W, clock: Arc<ReplayClock>) -> io::Result<Self> {
         let header = PcapHeader {
-            ts_resolution: TsResolution::NanoSecond,
+            ts_resolution: PcapTsResolution::NanoSecond,
             snaplen: SNAPLEN,
             ..PcapHeader::default()
         };
@@ -75,7 +74,8 @@ impl<W: Write> Capture<W> {
     fn write(&mut self, packet: &Packet) -> io::Result<()> {
         let now = Nanos(self.clock.now.load(Ordering::Relaxed));
         let length = u32::try_from(packet.len()).unwrap_or(u32::MAX);
-        let record = PcapPacket::new(Duration::from(now), length, packet.data());
+        let record = PcapPacket::new(Duration::from(now), length, packet.data())
+            .map_err(io::Error::other)?;
         self.writer.write_packet(&record).map(|_| ()).map_err(to_io_error)
     }
 }
@@ -114,15 +114,15 @@ impl<W: Write + Send> Port for Capture<W> {
     }
 
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {
-        if let Err(error) = self.writer.into_writer().flush() {
+        if let Err(error) = self.writer.into_inner().flush() {
             self.clock.record_error(self.port, error);
         }
     }
 }
 
-fn to_io_error(error: PcapError) -> io::Error {
+fn to_io_error(error: PcapWriteError) -> io::Error {
     match error {
-        PcapError::IoError(error) => error,
+        PcapWriteError::Io(error) => error,
         other => io::Error::other(other),
     }
 }

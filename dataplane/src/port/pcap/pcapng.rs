@@ -1,10 +1,8 @@
 //! Reads pcapng (draft-ietf-opsawg-pcapng). The `pcap-file` crate is not used, because it rejects
-//! valid option lists without an end marker.
+//! valid time stamps that are finer than a nanosecond.
 
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead, Read};
 use std::time::Duration;
-
-use pcap_file::PcapError;
 
 use super::Fault;
 use super::link::Link;
@@ -63,7 +61,7 @@ impl<R: BufRead> Reader<R> {
     /// The type and body of the next block. A section header starts a new section.
     fn next_block(&mut self) -> Result<Option<(u32, Vec<u8>)>, Fault> {
         let mut block = Vec::new();
-        if self.source.fill_buf().map_err(PcapError::IoError)?.is_empty() {
+        if self.source.fill_buf()?.is_empty() {
             return Ok(None);
         }
         self.read_more(&mut block, 12)?;
@@ -87,9 +85,9 @@ impl<R: BufRead> Reader<R> {
 
     fn read_more(&mut self, block: &mut Vec<u8>, length: u32) -> Result<(), Fault> {
         let read_len = self.source.by_ref().take(length.into()).read_to_end(block);
-        match read_len.map_err(PcapError::IoError)? {
+        match read_len? {
             read_len if read_len == length as usize => Ok(()),
-            _ => Err(PcapError::IoError(std::io::ErrorKind::UnexpectedEof.into()).into()),
+            _ => Err(Fault::Format(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 
@@ -153,5 +151,5 @@ impl Interface {
 }
 
 fn invalid_field(field: &'static str) -> Fault {
-    PcapError::InvalidField(field).into()
+    Fault::Format(io::Error::new(io::ErrorKind::InvalidData, format!("invalid field: {field}")))
 }

@@ -4,8 +4,8 @@ use std::io::{self, BufReader, Chain, Cursor, Read};
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
-use pcap_file::pcap::{PcapReader, RawPcapPacket};
-use pcap_file::{DataLink, PcapError, TsResolution};
+use pcap_file::DataLink;
+use pcap_file::pcap::{PcapReadError, PcapReader, PcapTsResolution, RawPcapPacket};
 use thiserror::Error;
 
 use super::link::Link;
@@ -37,8 +37,8 @@ pub struct CaptureError {
 #[derive(Debug, Error)]
 pub enum Fault {
     /// The file is neither pcap nor pcapng, is truncated, or has inconsistent fields.
-    #[error("not a readable capture: {}", error_message(.0))]
-    Format(#[from] PcapError),
+    #[error("not a readable capture: {0}")]
+    Format(#[from] io::Error),
     /// A file without any content.
     #[error("the file is empty")]
     Empty,
@@ -149,7 +149,7 @@ impl<R: Read> Read for Source<R> {
 /// Reads up to four bytes, and returns them with a source that still includes them.
 fn peek_magic<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
     let mut magic = Vec::new();
-    source.by_ref().take(4).read_to_end(&mut magic).map_err(PcapError::IoError)?;
+    source.by_ref().take(4).read_to_end(&mut magic)?;
     Ok((magic.clone(), Cursor::new(magic).chain(source)))
 }
 
@@ -161,7 +161,8 @@ fn next_pcap_record<R: Read>(
     // length.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
-    let nanos_per_unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
+    let nanos_per_unit =
+        if header.ts_resolution == PcapTsResolution::MicroSecond { 1_000 } else { 1 };
     let time = Duration::from_secs(ts_sec.into())
         + Duration::from_nanos(u64::from(ts_frac) * nanos_per_unit);
     Ok(Some((time, Link::from_pcap_field(header.datalink).decode_frame(&data, orig_len)?)))
@@ -173,21 +174,20 @@ fn checked_record((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
     fits.then(|| Record { time: Nanos::from(time), bytes }).ok_or(Fault::Time(time))
 }
 
-/// Formats an error, including the I/O error that the library's message omits.
-fn error_message(error: &PcapError) -> String {
-    match error {
-        PcapError::IoError(error) => error.to_string(),
-        other => other.to_string(),
+impl From<PcapReadError> for Fault {
+    /// Keeps the cause, which the library's own message omits.
+    fn from(error: PcapReadError) -> Self {
+        Self::Format(match error {
+            PcapReadError::Io(error) => error,
+            other => io::Error::new(io::ErrorKind::InvalidData, other),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
-    use pcap_file::pcapng::blocks::enhanced_packet::EnhancedPacketBlock;
-    use pcap_file::pcapng::blocks::interface_description::{
-        InterfaceDescriptionBlock, InterfaceDescriptionOption,
-    };
+    use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionBlock;
     use pcap_file::pcapng::blocks::simple_packet::SimplePacketBlock;
     use pcap_file::pcapng::{PcapNgBlock, PcapNgWriter};
 
@@ -197,27 +197,29 @@ mod tests {
         let mut writer = PcapWriter::with_header(Vec::new(), header).unwrap();
         for &(time, original, captured) in records {
             let data = vec![7; captured];
-            writer.write_packet(&PcapPacket::new(time, original, &data)).unwrap();
+            writer.write_packet(&PcapPacket::new(time, original, &data).unwrap()).unwrap();
         }
-        writer.into_writer()
+        writer.into_inner()
     }
 
-    /// Builds a pcapng file with one interface that has these options, and one frame whose raw time
-    /// stamp is `units`.
-    fn pcapng_file(options: Vec<InterfaceDescriptionOption<'static>>, units: u64) -> Vec<u8> {
-        let mut writer = PcapNgWriter::new(Vec::new()).unwrap();
-        let interface =
-            InterfaceDescriptionBlock { linktype: DataLink::ETHERNET, snaplen: 0, options };
-        writer.write_block(&interface.into_block()).unwrap();
-        let packet = EnhancedPacketBlock {
-            interface_id: 0,
-            timestamp: Duration::from_nanos(units),
-            original_len: 67,
-            data: vec![7; 67].into(),
-            options: vec![],
+    /// Builds a big-endian pcapng file of one interface and one frame, whose raw time stamp is
+    /// `units`. The interface's options are given as words, without an end marker.
+    fn pcapng_file(options: &[u32], units: u64) -> Vec<u8> {
+        let block = |kind: u32, body: &[u32]| {
+            let length = 12 + 4 * u32::try_from(body.len()).unwrap();
+            [&[kind, length], body, &[length]].concat()
         };
-        writer.write_block(&packet.into_block()).unwrap();
-        writer.into_inner()
+        let [high, low] =
+            [units >> 32, units & 0xffff_ffff].map(|half| u32::try_from(half).unwrap());
+        let section = block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
+        let interface = block(1, &[&[1 << 16, 0], options].concat());
+        let packet = block(6, &[&[0, high, low, 67, 67][..], &[0x0707_0707; 17]].concat());
+        [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect()
+    }
+
+    /// The option `if_tsresol`.
+    fn tsresol_option(value: u32) -> Vec<u32> {
+        vec![9 << 16 | 1, value << 24]
     }
 
     fn first_record(file: &[u8]) -> Result<Option<Record>, CaptureError> {
@@ -227,23 +229,24 @@ mod tests {
     #[test]
     fn time_stamps_follow_the_file_resolution() {
         let time = Duration::new(1_700_000_000, 123_456_789);
-        for (resolution, nanos) in
-            [(TsResolution::MicroSecond, 123_456_000), (TsResolution::NanoSecond, 123_456_789)]
-        {
+        for (resolution, nanos) in [
+            (PcapTsResolution::MicroSecond, 123_456_000),
+            (PcapTsResolution::NanoSecond, 123_456_789),
+        ] {
             let header = PcapHeader { ts_resolution: resolution, ..PcapHeader::default() };
             let record = first_record(&build_pcap(header, &[(time, 67, 67)])).unwrap().unwrap();
             assert_eq!(record.time.0, 1_700_000_000_000_000_000 + nanos);
         }
-        let tsresol_option = InterfaceDescriptionOption::IfTsResol;
+        let tsoffset_option = vec![14 << 16 | 8, 0, 7];
         for (options, units, nanos) in [
             (vec![], 1_700_000_000_123_456, 1_700_000_000_123_456_000),
-            (vec![tsresol_option(9)], 1_700_000_000_123_456_789, 1_700_000_000_123_456_789),
-            (vec![tsresol_option(0x81)], 3, 1_500_000_000),
-            (vec![tsresol_option(3), InterfaceDescriptionOption::IfTsOffset(7)], 67, 7_067_000_000),
-            (vec![tsresol_option(127)], u64::MAX, 0),
-            (vec![tsresol_option(0xff)], u64::MAX, 0),
+            (tsresol_option(9), 1_700_000_000_123_456_789, 1_700_000_000_123_456_789),
+            (tsresol_option(0x81), 3, 1_500_000_000),
+            ([tsresol_option(3), tsoffset_option].concat(), 67, 7_067_000_000),
+            (tsresol_option(127), u64::MAX, 0),
+            (tsresol_option(0xff), u64::MAX, 0),
         ] {
-            let record = first_record(&pcapng_file(options, units)).unwrap().unwrap();
+            let record = first_record(&pcapng_file(&options, units)).unwrap().unwrap();
             assert_eq!((record.time.0, record.bytes.len()), (nanos, 67));
         }
     }
@@ -262,7 +265,7 @@ mod tests {
     #[test]
     fn gzip_compressed_captures_are_read() {
         let pcap_file = build_pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]);
-        for file in [pcap_file, pcapng_file(vec![], 1)] {
+        for file in [pcap_file, pcapng_file(&[], 1)] {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
             encoder.read_to_end(&mut compressed).unwrap();
@@ -272,19 +275,10 @@ mod tests {
     }
 
     #[test]
-    fn pcapng_options_without_an_end_marker_are_accepted() {
-        let build_block = |kind: u32, body: &[u32]| {
-            let length = 12 + 4 * u32::try_from(body.len()).unwrap();
-            [&[kind, length], body, &[length]].concat()
-        };
-        let section = build_block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
-        // An interface block whose `if_fcslen` option declares a 32-bit FCS.
-        let interface = build_block(1, &[1 << 16, 0, 13 << 16 | 1, 32 << 24]);
-        let packet = build_block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
-        let file: Vec<u8> =
-            [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect();
-        let expected = Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] };
-        assert_eq!(first_record(&file).unwrap(), Some(expected));
+    fn pcapng_frame_loses_the_fcs_that_its_interface_declares() {
+        let fcslen_option = [13 << 16 | 1, 32 << 24];
+        let expected = Record { time: Nanos(67_000), bytes: vec![7; 63] };
+        assert_eq!(first_record(&pcapng_file(&fcslen_option, 67)).unwrap(), Some(expected));
     }
 
     #[test]
@@ -296,8 +290,7 @@ mod tests {
         assert!(matches!(error_of(b"").fault, Fault::Empty));
         assert!(matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
         assert!(matches!(error_of(b"this is no capture").fault, Fault::Format(_)));
-        let far_future_file =
-            pcapng_file(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
+        let far_future_file = pcapng_file(&tsresol_option(0), u64::from(u32::MAX) + 1);
         assert!(matches!(error_of(&far_future_file).fault, Fault::Time(_)));
     }
 
@@ -319,7 +312,7 @@ mod tests {
             // A file that ends after its header is a valid empty capture.
             assert_eq!(first_record(&file[..length]).is_ok(), length == 24, "of {length} bytes");
         }
-        let file = pcapng_file(vec![], 1);
+        let file = pcapng_file(&[], 1);
         for length in 0..file.len() {
             assert!(!matches!(first_record(&file[..length]), Ok(Some(_))), "of {length} bytes");
         }

@@ -132,8 +132,8 @@ pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
         return Some(Slot::at(line, 0));
     }
     let mut match_mask = 0u32;
-    for way in 1..WAYS {
-        match_mask |= u32::from(line.0[way].load(Ordering::Acquire) == key.0) << way;
+    for (way, stored) in line.0[..WAYS].iter().enumerate().skip(1) {
+        match_mask |= u32::from(stored.load(Ordering::Acquire) == key.0) << way;
     }
     (match_mask != 0).then(|| Slot::at(line, match_mask.trailing_zeros() as usize))
 }

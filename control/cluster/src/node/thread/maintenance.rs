@@ -89,7 +89,7 @@ impl EventLoop {
     ) -> Result<Recovered, MaintenanceError> {
         let state = match (backup, &self.local_node) {
             (Some(backup), _) => backup.parse_state()?,
-            (None, Some(member)) => replay_log(&member.state).await?,
+            (None, Some(member)) => replay_log(&member.state)?,
             (None, None) => return Err(MaintenanceError::NoLog),
         };
         self.clear_stale_grants()?;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
@@ -187,7 +187,7 @@ pub(crate) async fn sync_from(
 fn anti_entropy_interval(peers: usize) -> Duration {
     let peer_scale = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
     let max_interval = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * peer_scale);
-    Random.gen_range(ANTI_ENTROPY_INTERVAL..=max_interval)
+    Random.random_range(ANTI_ENTROPY_INTERVAL..=max_interval)
 }
 
 /// The pause after processing a response, which limits the CPU time that one peer can consume.

@@ -324,3 +324,16 @@ fn floating_address_gets_every_published_port_and_a_bad_one_breaks_nothing_else(
     let (.., problem) = translate("none", json!({ "heddle.floating": "192.0.2.50" }));
     assert!(problem.contains("publishes no port"), "{problem}");
 }
+
+#[test]
+fn backend_label_adds_a_backup_to_the_tasks_and_nothing_else() {
+    let labelled = |backend: &str| with_labels(service("b"), json!({ "heddle.backend": backend }));
+    let stopping = [task("b", 4, "shutdown", "running")];
+    let spec = Cluster::new().spec(labelled("10.0.98.9,backup=true"), &stopping, "app");
+    let backends =
+        spec.backends.iter().map(|backend| (backend.target.to_string(), backend.is_backup));
+    assert_eq!(Vec::from_iter(backends), [("10.0.98.4".into(), false), ("10.0.98.9".into(), true)]);
+
+    let problems = Cluster::new().translate(labelled("10.0.98.9"), &[]).problems.lines().concat();
+    assert!(problems.contains(",backup=true"), "{problems}");
+}

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::pmtu::{State, Timing};

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
+use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
 
 use super::*;
 use crate::pmtu::in_flight::MAX_IN_FLIGHT;

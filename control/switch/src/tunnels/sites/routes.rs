@@ -112,7 +112,7 @@ fn source_for(link: &RoutedLink, subnet: IpNet, addresses: &[IpNet]) -> Option<I
 /// The link's own subnet is routed as two halves, which take precedence over its connected route.
 fn over_connected_route(link: &RoutedLink, subnet: IpNet) -> impl Iterator<Item = IpNet> {
     let connected = link.port.addresses.iter().map(IpNet::trunc).find(|own| subnet.contains(own));
-    let whole = Some(subnet).filter(|_| connected != Some(subnet));
+    let whole = (connected != Some(subnet)).then_some(subnet);
     whole.into_iter().chain(connected.into_iter().flat_map(halves))
 }
 

@@ -118,8 +118,10 @@ impl Nftables {
         limit: usize,
     ) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let filter = [text(1, &chain.table), text(2, set)].concat();
-        let dump_request =
-            self.netlink.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
+        let dump_request = self.netlink.encode(
+            RULESET_CONTEXT,
+            [(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)],
+        )?;
         let mut elements = Vec::new();
         self.netlink.send_and_receive(RULESET_CONTEXT, &dump_request, &mut |part: Message| {
             let element_list = Attributes(&part.attributes).nested(3);

@@ -122,7 +122,7 @@ impl Nftables {
         // result of the whole transaction.
         let messages =
             [delimiter(BATCH_BEGIN)].into_iter().chain(changes).chain([delimiter(BATCH_END)]);
-        let batch = self.netlink.encode(messages);
+        let batch = self.netlink.encode(context, messages)?;
         // The send buffer must hold the whole transaction, which is one datagram. If enlarging it
         // fails, the send reports the error.
         let _ = set_send_buffer(&self.netlink.socket, batch.len() + 4096);

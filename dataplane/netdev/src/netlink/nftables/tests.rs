@@ -156,7 +156,7 @@ fn no_packet_passes_a_drop_rule_while_its_table_is_replaced() {
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         let conditions = [Match::Protocol(17), Match::DestinationPortIn("ports".into())];
         let mut table = sample_table();
-        table.port_sets[0].1 = vec![7000..=7005];
+        table.port_sets[0].1 = Vec::from_iter(Some(7000..=7005));
         table.chains = vec![Chain {
             name: "input",
             kind: ChainKind::Filter,

@@ -271,11 +271,11 @@ fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
         let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_first_fragment;
         let source = IpAddr::from(*header[12..].first_chunk::<4>()?);
         let header_len = usize::from(header[0] % 16) * 4;
-        return Some((source, header[9], port_at(header_len)?)).filter(|_| is_error);
+        return is_error.then_some((source, header[9], port_at(header_len)?));
     }
     let header: &[u8; 40] = quoted.first_chunk()?;
     let source = IpAddr::from(*header[8..].first_chunk::<16>()?);
-    Some((source, header[6], port_at(40)?)).filter(|_| *kind < 128)
+    (*kind < 128).then_some((source, header[6], port_at(40)?))
 }
 
 fn address_of(rule: &Rule) -> Option<IpAddr> {

@@ -71,7 +71,7 @@ impl Classifier {
         let timestamp = u64::try_from((now.tv_sec - seconds).max(0) * 1_000_000_000).unwrap();
         let keys: Vec<_> = map.keys().map(Result::unwrap).collect();
         assert!(!keys.is_empty());
-        keys.iter().for_each(|key| map.insert(key, timestamp, 0).unwrap());
+        keys.iter().for_each(|key| map.insert(key, &timestamp, 0).unwrap());
     }
 
     fn redirects(&mut self, spec: &FrameSpec) -> bool {

@@ -2,8 +2,8 @@
 //! and requests with a stopped member's credentials.
 
 use base::clock::since_epoch;
+use openraft::RaftLogReader;
 use openraft::StorageHelper;
-use openraft::storage::RaftLogStorage;
 
 use super::*;
 use crate::pki::certificate::{HostClaims, LIFETIME, der};
