@@ -193,9 +193,7 @@ mod tests {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1).unwrap();
         for expected in [Layout { version: 4, ..LAYOUT }, Layout { name: *b"another!", ..LAYOUT }] {
             let error = SharedLines::map(dup_fd(&lines), expected).unwrap_err();
-            assert!(
-                matches!(error, SharedError::Layout { found: LAYOUT, expected: e } if e == expected)
-            );
+            std::assert_matches!(error, SharedError::Layout { found: LAYOUT, expected: e } if e == expected);
         }
     }
 
@@ -216,14 +214,14 @@ mod tests {
         let map_error = |file| SharedLines::map(file, LAYOUT).unwrap_err();
 
         let unsealed = memfd_create("heddle-test", MemfdFlags::ALLOW_SEALING).unwrap();
-        assert!(matches!(map_error(unsealed), SharedError::Unsealed { found: 0 }));
-        assert!(matches!(map_error(sealed_memfd(4095, &[])), SharedError::Short(4095)));
-        assert!(matches!(map_error(sealed_memfd(4096, &[7])), SharedError::Magic(7)));
+        std::assert_matches!(map_error(unsealed), SharedError::Unsealed { found: 0 });
+        std::assert_matches!(map_error(sealed_memfd(4095, &[])), SharedError::Short(4095));
+        std::assert_matches!(map_error(sealed_memfd(4096, &[7])), SharedError::Magic(7));
         let version_error = map_error(sealed_memfd(4096, &[magic, 0]));
-        assert!(matches!(version_error, SharedError::HeaderVersion { found: 0 }));
+        std::assert_matches!(version_error, SharedError::HeaderVersion { found: 0 });
         for lines in [0, 2, u64::MAX, u64::MAX / 64] {
             let error = map_error(sealed_memfd(4096 + 64, &[magic, 1, name, 3, lines]));
-            assert!(matches!(error, SharedError::Geometry { lines: l, bytes: 4160 } if l == lines));
+            std::assert_matches!(error, SharedError::Geometry { lines: l, bytes: 4160 } if l == lines);
         }
         assert!(SharedLines::map(sealed_memfd(4096 + 64, &[magic, 1, name, 3, 1]), LAYOUT).is_ok());
     }
@@ -232,7 +230,7 @@ mod tests {
     fn size_beyond_the_address_space_is_rejected() {
         for count in [usize::MAX, usize::MAX / 64, isize::MAX.unsigned_abs() / 64] {
             let error = SharedLines::create("heddle-test", LAYOUT, count).unwrap_err();
-            assert!(matches!(error, SharedError::TooLarge(c) if c == count));
+            std::assert_matches!(error, SharedError::TooLarge(c) if c == count);
         }
     }
 }

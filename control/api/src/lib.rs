@@ -58,7 +58,6 @@ mod unenforced_rules;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -189,7 +188,7 @@ impl Api {
         let service = service_fn(|request: Request<Incoming>| async {
             let response = self.handle(request, role).await;
             is_streaming.set(response.is_stream());
-            Ok::<_, Infallible>(response.into_response())
+            Ok::<_, !>(response.into_response())
         });
         let mut connection = pin!(http_server().serve_connection(TokioIo::new(stream), service));
         let result = match tokio::time::timeout(CLIENT_TIMEOUT, &mut connection).await {

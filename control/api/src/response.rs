@@ -1,6 +1,5 @@
 //! API responses: a status with JSON or a stream, and the mapping of daemon errors to statuses.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::slice;
@@ -181,12 +180,12 @@ impl From<Error> for ApiResponse {
 
 impl Body for Stream {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

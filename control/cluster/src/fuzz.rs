@@ -91,7 +91,7 @@ pub fn serve(script: &str) {
             let serve =
                 if host == HostId(1) { RaftOperation::Serve } else { RaftOperation::ServeWorker };
             let reply = state.apply(Command { time, operation: serve(request) });
-            assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+            std::assert_matches!(reply, Reply::Done { .. });
         }
         if let Ok(change) = serde_json::from_str(line) {
             state.apply(Command { time, operation: RaftOperation::Change(change) });

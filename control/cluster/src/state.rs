@@ -392,7 +392,7 @@ mod tests {
         for late in [request(session, 1), request(rival_session, 2), request(rival_session, 3)] {
             assert_eq!(state.apply(late), Reply::Late { generation: 1 });
         }
-        assert!(matches!(state.apply(request(next_session, 1)), Reply::Done { serial: 1, .. }));
+        std::assert_matches!(state.apply(request(next_session, 1)), Reply::Done { serial: 1, .. });
         assert_eq!(state.apply(request(session, 3)), Reply::Late { generation: 2 });
         assert_eq!(state.allocations.held_by(HostId(1)).len(), 3);
     }

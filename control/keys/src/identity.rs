@@ -156,7 +156,7 @@ mod tests {
         let pem = fs::read_to_string(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let result = Identity::open(directory.path());
-        assert!(matches!(result, Err(Error::Exposed { mode: 0o640, .. })), "{result:?}");
+        std::assert_matches!(result, Err(Error::Exposed { mode: 0o640, .. }));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let other_pem = generate_pem().unwrap();
         let key_start = pem.find("-----BEGIN PRIVATE").unwrap();
@@ -167,7 +167,7 @@ mod tests {
         {
             fs::write(&path, damaged).unwrap();
             let result = Identity::open(directory.path());
-            assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
+            std::assert_matches!(result, Err(Error::Damaged { .. }));
             assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
         }
     }

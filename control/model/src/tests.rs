@@ -71,13 +71,13 @@ fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
     let inventory = inventory_of(BASE);
     let (without_b, _) = BASE.rsplit_once("[[port]]").unwrap();
     let Plan { mut next, changes, retired, .. } = try_plan(&inventory, without_b, 10).unwrap();
-    assert!(matches!(&changes[..], [Change::EndpointRemoved(b)] if b.spec.name == "b"));
+    std::assert_matches!(&changes[..], [Change::EndpointRemoved(b)] if b.spec.name == "b");
     assert_eq!(retired.ports, [PortId(2)]);
 
     let with_c = BASE.replace("\"b\"", "\"c\"");
     let errors = try_plan(&next, &with_c, 69).unwrap_err();
     let [PlanError::Address { source, .. }] = &errors[..] else { panic!("{errors:?}") };
-    assert!(matches!(source, ipam::Error::Resting { .. }));
+    std::assert_matches!(source, ipam::Error::Resting { .. });
     assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.objects().endpoints["c"].id, PortId(3));
     next.release(&retired).unwrap();
     assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.objects().endpoints["c"].id, PortId(2));
@@ -93,11 +93,14 @@ fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
     assert_eq!(replan.retired.ports, [PortId(2)]);
     assert_eq!(replan.next.objects().endpoints["b"].id, PortId(3));
     assert_eq!(addresses(&replan.next, "b"), addresses(&inventory, "b"));
-    assert!(matches!(&replan.changes[..], [Change::EndpointRemoved(_), Change::EndpointAdded(_)]));
+    std::assert_matches!(
+        &replan.changes[..],
+        [Change::EndpointRemoved(_), Change::EndpointAdded(_)]
+    );
 
     let new_alias = BASE.replace("name = \"b\"", "name = \"b\"\naliases = [\"db\"]");
     let changes = plan(&inventory, &new_alias).changes;
-    assert!(matches!(&changes[..], [Change::EndpointChanged { .. }]));
+    std::assert_matches!(&changes[..], [Change::EndpointChanged { .. }]);
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn endpoints_are_readdressed_when_the_subnet_changes() {
     assert_eq!(addresses(&next, "b"), ["10.1.0.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.1.0.3/24", "fd00:9::2/64"]);
     assert_eq!(retired, Retired::default());
-    assert!(matches!(changes[0], Change::NetworkChanged { .. }));
+    std::assert_matches!(changes[0], Change::NetworkChanged { .. });
     assert_eq!(changes.len(), 3);
     assert!(next.ipam().leases().all(|(_, address, _)| !address.to_string().starts_with("10.0.")));
 }
@@ -118,7 +121,7 @@ fn removed_network_releases_its_leases_and_ids() {
     let inventory = inventory_of(BASE);
     let Plan { next, changes, records, retired, .. } = plan(&inventory, "");
     assert_eq!(next.ipam().leases().count(), 0);
-    assert!(matches!(&changes[..], [.., Change::NetworkRemoved(_)]));
+    std::assert_matches!(&changes[..], [.., Change::NetworkRemoved(_)]);
     assert_eq!((changes.len(), records.iter().filter(|r| r.lease.is_none()).count()), (3, 4));
     assert_eq!((retired.ports.len(), retired.segments), (3, vec![SegmentId(1)]));
 }
@@ -127,7 +130,7 @@ fn removed_network_releases_its_leases_and_ids() {
 fn endpoint_cannot_use_the_gateway_mac_and_default_macs_avoid_explicit_ones() {
     let with_mac = |mac: &str| format!("{BASE}mac = \"{mac}\"");
     let error = plan_error(&Inventory::default(), &with_mac("02:42:0a:00:09:01"));
-    assert!(matches!(error, PlanError::GatewayMac { .. }));
+    std::assert_matches!(error, PlanError::GatewayMac { .. });
     // Endpoint `b` requests the default MAC address of endpoint `a`, which then gets a hashed one.
     let next = inventory_of(&with_mac("02:42:0a:00:09:03"));
     assert_eq!(next.objects().endpoints["a"].mac.0[0], 0x06);
@@ -152,7 +155,7 @@ fn configuration_file_objects_override_stored_objects_of_the_same_name() {
     let (desired, skipped) = Desired::of(&config, &stored);
     assert_eq!(skipped[0], Skipped::NetworkOwnedByFile("lan".into()));
     assert_eq!(skipped[1], Skipped::EndpointOwnedByFile("a".into()));
-    assert!(matches!(&skipped[2], Skipped::Clash { name, .. } if name == "d"));
+    std::assert_matches!(&skipped[2], Skipped::Clash { name, .. } if name == "d");
     let next = Inventory::default().plan_all(&desired, secs(0)).unwrap().next;
     let origin = |name: &str| next.objects().endpoints[name].origin;
     assert_eq!((origin("a"), origin("c")), (Origin::File, Origin::Api));
@@ -255,11 +258,10 @@ fn uplink_is_updated_and_removed_with_its_networks() {
     let uplink = Arc::clone(&inventory.objects().uplinks["eth1"]);
     let fewer_vlans = PARENT_CONFIG.replace("trunk = [10, 20]", "trunk = [10]");
     let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans);
-    assert!(matches!(
+    std::assert_matches!(
         &changes[..],
         [Change::UplinkChanged { old, new }, Change::NetworkChanged { .. }]
-            if old.id == new.id && new.trunk.segment(20) == SegmentId::NONE
-    ));
+            if old.id == new.id && new.trunk.segment(20) == SegmentId::NONE);
     assert_eq!(retired.segments, [uplink.trunk.segment(20)]);
     assert_eq!(next.objects().endpoints["vm"].id, inventory.objects().endpoints["vm"].id);
 
@@ -412,7 +414,7 @@ fn new_endpoint_cannot_request_the_default_mac_of_an_existing_one() {
     let [mac, free_mac] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
     let with_new_port = |mac| BASE.to_owned() + &port("lan", "c", &format!("mac = \"{mac}\""));
     let error = plan_error(&inventory, &with_new_port(mac));
-    assert!(matches!(error, PlanError::TakenMac { owner, .. } if owner == "a"));
+    std::assert_matches!(error, PlanError::TakenMac { owner, .. } if owner == "a");
     let with_added_port = plan(&inventory, &with_new_port(free_mac)).next;
     // Existing endpoints keep their MAC addresses.
     let next = plan(&with_added_port, &with_new_port(free_mac)).next;

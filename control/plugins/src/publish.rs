@@ -142,7 +142,7 @@ mod tests {
         for (ports, count) in [((0, 80), 1), ((80, 0), 1), ((65_535, 80), 2), ((80, 65_535), 2)] {
             let mut mappings = Mappings::default();
             mappings.add("tcp", None, ports, count);
-            assert!(matches!(mappings.coalesce(), Err(PortSyntaxError::Port(_))), "{ports:?}");
+            std::assert_matches!(mappings.coalesce(), Err(PortSyntaxError::Port(_)));
         }
     }
 

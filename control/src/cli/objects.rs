@@ -271,9 +271,9 @@ mod tests {
         let expected = json!({ "network": "web", "peer": "b", "address": ["10.0.9.70/24"] });
         assert_eq!((&*name, keys.to_json().into()), ("web-7", expected));
         let command = parse("remote move web-7 c");
-        assert!(matches!(command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c"));
+        std::assert_matches!(command, Command::Remote(Remotes::Move { peer, .. }) if peer == "c");
         let command = parse("peer rm b c");
-        assert!(matches!(command, Command::Peer(Object::Rm { names }) if names.len() == 2));
+        std::assert_matches!(command, Command::Peer(Object::Rm { names }) if names.len() == 2);
     }
 
     #[test]

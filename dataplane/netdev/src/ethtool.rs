@@ -379,8 +379,8 @@ mod tests {
     fn errors_name_the_missing_device_or_feature() {
         let error = features("nosuch0").unwrap_err();
         assert!(error.to_string().contains("nosuch0: No such device"), "{error}");
-        assert!(matches!(features("sixteen-bytes-no"), Err(Error::BadName(_))));
+        std::assert_matches!(features("sixteen-bytes-no"), Err(Error::BadName(_)));
         let unknown_error = set_features("lo", &[("tx-telepathy", true)]).unwrap_err();
-        assert!(matches!(unknown_error, Error::UnknownFeature(name) if name == "tx-telepathy"));
+        std::assert_matches!(unknown_error, Error::UnknownFeature(name) if name == "tx-telepathy");
     }
 }

@@ -315,13 +315,13 @@ mod tests {
     fn invalid_names_and_non_namespace_files_are_rejected() {
         crate::require_root!();
         for name in ["", ".", "..", "a/b", "nul\0"] {
-            assert!(matches!(Netns::create(name), Err(Error::BadName(_))), "{name:?}");
+            std::assert_matches!(Netns::create(name), Err(Error::BadName(_)));
         }
-        assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
+        std::assert_matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_)));
         let namespace = TempNetns::create();
         let exists_error = Netns::create(&namespace.name).unwrap_err();
-        assert!(matches!(exists_error, Error::Refused { source, .. }
-            if source.kind() == io::ErrorKind::AlreadyExists));
+        std::assert_matches!(exists_error, Error::Refused { source, .. }
+            if source.kind() == io::ErrorKind::AlreadyExists);
         assert_eq!(namespace.netns.identity().unwrap(), identity_of(&namespace.name).unwrap());
     }
 

@@ -123,7 +123,7 @@ mod tests {
                     | tag.vlan_identifier().value();
                 assert_eq!((tci, &packet.data()[..12]), (control, &udp_frame()[..12]));
                 assert_eq!(packet.data()[12..14], protocol.to_be_bytes());
-                assert!(matches!(parsed.vlan(), Some(VlanSlice::SingleVlan(_))));
+                std::assert_matches!(parsed.vlan(), Some(VlanSlice::SingleVlan(_)));
             });
         }
     }

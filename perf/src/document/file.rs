@@ -102,6 +102,6 @@ mod tests {
         let field_error = read_error(&format!("{{\"schema\": \"{SCHEMA}\"}}"));
         assert!(field_error.contains("missing field `command`"), "{field_error}");
         let result = Document::read(Path::new("/nonexistent/report.json"));
-        assert!(matches!(result, Err(Error::File { .. })));
+        std::assert_matches!(result, Err(Error::File { .. }));
     }
 }

@@ -230,7 +230,7 @@ mod tests {
         let run =
             |root: &Path, spec: &StreamSpec| run(root, ("lo", 0), spec, None, Amount::Frames(1));
         let root = tempfile::tempdir().unwrap();
-        assert!(matches!(run(root.path(), &spec()), Err(KernelError::NotThere)));
+        std::assert_matches!(run(root.path(), &spec()), Err(KernelError::NotThere));
         File::create(root.path().join("pgctrl")).unwrap();
         let tcp = StreamSpec { transport: Transport::Tcp, ..spec() };
         let error = run(root.path(), &tcp).unwrap_err().to_string();

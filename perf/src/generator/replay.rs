@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn empty_and_malformed_captures_are_rejected() {
-        assert!(matches!(Replay::read(&*pcap_with_times(&[]), 1.0), Err(BadCapture::Empty)));
-        assert!(matches!(Replay::read(&[1, 2, 3][..], 1.0), Err(BadCapture::Capture(_))));
+        std::assert_matches!(Replay::read(&*pcap_with_times(&[]), 1.0), Err(BadCapture::Empty));
+        std::assert_matches!(Replay::read(&[1, 2, 3][..], 1.0), Err(BadCapture::Capture(_)));
     }
 }

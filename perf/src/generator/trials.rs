@@ -1,6 +1,5 @@
 //! Runs the trials of a throughput search on the generator.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use super::bench::Bench;
@@ -127,9 +126,9 @@ impl Meter for Trials<'_> {
 
 /// These trials keep the drain timeout of [`Bench::run`]. After a cancellation, all fail.
 impl Device for Trials<'_> {
-    type Error = Infallible;
+    type Error = !;
 
-    fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
+    fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, !> {
         let result = Measurement::with_retries(|| {
             let outcome = self.run(Some(load), duration).to_outcome();
             self.to_measurement(load, duration, &outcome)

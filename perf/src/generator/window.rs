@@ -99,8 +99,8 @@ mod tests {
     #[test]
     fn window_is_exact_up_to_its_stated_size() {
         let mut window = Window::new(Some(5));
-        assert!(matches!(window.record(1_000_006), Arrival::New(_)));
-        assert!(matches!(window.record(6), Arrival::New(_)));
+        std::assert_matches!(window.record(1_000_006), Arrival::New(_));
+        std::assert_matches!(window.record(6), Arrival::New(_));
         let arrivals = [6, 5, 4].map(|sequence| window.record(sequence));
         assert_eq!(arrivals, [Arrival::Duplicate, Arrival::BeyondWindow, Arrival::Stale]);
     }

@@ -6,7 +6,6 @@
 //! | a direction's [`Sink`] | any core, under its lock, once for each batch | any core, under its lock |
 //! | [`Progress`] | any core; answers under the lock of their frames' sink | the display of live rates; any core, once `sending_cores` is zero |
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -187,7 +186,7 @@ impl CoreIo {
         let close = |entry: CorePort| {
             let mut frames = Vec::new();
             entry.port.close(&mut frames);
-            Ok::<_, Infallible>(frames)
+            Ok::<_, !>(frames)
         };
         // Closing a socket waits for an RCU grace period, which concurrent calls share.
         let Ok(frames) = parallel_map(ports, close);

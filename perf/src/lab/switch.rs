@@ -237,6 +237,6 @@ mod tests {
         let Error::Ended { status, log } = error else { panic!("{error}") };
         assert!(status.code() == Some(127) && log.contains("run"), "{status}: {log}");
         let start_error = Switch::start(&lab, &host, Path::new("/nonexistent"), "").unwrap_err();
-        assert!(matches!(start_error, Error::File { operation: "start", .. }));
+        std::assert_matches!(start_error, Error::File { operation: "start", .. });
     }
 }

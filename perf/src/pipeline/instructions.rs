@@ -319,9 +319,9 @@ mod tests {
         write_baseline(file.path(), &baseline).unwrap();
         assert_eq!(read_baseline(file.path(), false).unwrap(), baseline);
         fs::write(file.path(), "{").unwrap();
-        assert!(matches!(read_baseline(file.path(), true), Err(Error::Counts { .. })));
+        std::assert_matches!(read_baseline(file.path(), true), Err(Error::Counts { .. }));
         let missing = Path::new("/nonexistent/instructions.json");
-        assert!(matches!(read_baseline(missing, false), Err(Error::File { .. })));
+        std::assert_matches!(read_baseline(missing, false), Err(Error::File { .. }));
         assert_eq!(read_baseline(missing, true).unwrap(), Baseline::default());
     }
 }

@@ -419,7 +419,7 @@ mod tests {
     fn workload_names_are_unique() {
         let names: HashSet<_> = Workload::all().map(|workload| workload.name).collect();
         assert_eq!(names.len(), ALL.len() + VARIANT_WORKLOADS.len());
-        assert!(matches!(Workload::named("none"), Err(Error::UnknownWorkload(_))));
+        std::assert_matches!(Workload::named("none"), Err(Error::UnknownWorkload(_)));
     }
 
     #[test]

@@ -222,7 +222,7 @@ mod tests {
             let loss_free = rates.loss_free.unwrap();
             assert!((253e3..258e3).contains(&loss_free.per_second()), "{rates:?}");
             for limit in rates.goals.iter().map(|rate| rate.limit).chain([loss_free.limit]) {
-                assert!(matches!(limit, Limit::Tester(_, fault) if fault == expected), "{rates:?}");
+                std::assert_matches!(limit, Limit::Tester(_, fault) if fault == expected);
             }
         }
         assert_eq!(search(fast_device).loss_free.unwrap().limit, Limit::MaxLoad);
@@ -253,6 +253,6 @@ mod tests {
     fn an_early_interruption_gives_no_result() {
         let interrupt_at = Duration::from_secs(1);
         let mut path = SimulatedPath { interrupt_at, ..SimulatedPath::shaper(67e3) };
-        assert!(matches!(search_within(600, &mut path), Err(Error::Device(Interrupted))));
+        std::assert_matches!(search_within(600, &mut path), Err(Error::Device(Interrupted)));
     }
 }

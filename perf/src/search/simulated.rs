@@ -1,6 +1,5 @@
 //! Simulated devices with a known loss curve, for tests of the search.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::{Device, Interrupted, Latency, Measurement, Meter, Trial};
@@ -52,9 +51,9 @@ impl SimulatedDevice {
 }
 
 impl Device for SimulatedDevice {
-    type Error = Infallible;
+    type Error = !;
 
-    fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
+    fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, !> {
         self.trials += 1;
         self.total_time += duration;
         let seconds = duration.as_secs_f64();

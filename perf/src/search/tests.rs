@@ -24,7 +24,7 @@ fn search_fails_when_its_time_budget_is_exhausted() {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let search = Search { budget: Duration::from_secs(7), ..search(&goals) };
     let mut device = SimulatedDevice::with_hard_limit(1e6);
-    assert!(matches!(search.run(&mut device), Err(Error::OverBudget(_))));
+    std::assert_matches!(search.run(&mut device), Err(Error::OverBudget(_)));
     assert!(device.total_time <= search.budget && device.trials > 7, "{device:?}");
 }
 
@@ -32,9 +32,9 @@ fn search_fails_when_its_time_budget_is_exhausted() {
 fn invalid_goals_and_loads_are_rejected_before_any_trial() {
     let mut device = SimulatedDevice::with_hard_limit(1e6);
     let zero_width = Goal { width: 0.0, ..Goal::no_drop() };
-    assert!(matches!(search(&[zero_width]).run(&mut device), Err(Error::BadGoal(_))));
+    std::assert_matches!(search(&[zero_width]).run(&mut device), Err(Error::BadGoal(_)));
     let inverted_range = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
-    assert!(matches!(inverted_range.run(&mut device), Err(Error::BadLoads { .. })));
+    std::assert_matches!(inverted_range.run(&mut device), Err(Error::BadLoads { .. }));
     assert_eq!(device.trials, 0);
 }
 

@@ -346,11 +346,11 @@ fn packet_on_another_worker_is_handed_to_the_sa_owner() {
     let mut pair = SaPair::new(DEFAULT);
     let (_, first) = pair.clear_and_esp(&[]);
     let (_, second) = pair.clear_and_esp(&[]);
-    assert!(matches!(pair.decrypt(&first), Opened(_)));
+    std::assert_matches!(pair.decrypt(&first), Opened(_));
     pair.state.worker = WorkerId(1);
     assert_eq!(pair.decrypt(&second), HandedOff(WORKER));
     pair.state.worker = WORKER;
-    assert!(matches!(pair.decrypt(&second), Opened(_)));
+    std::assert_matches!(pair.decrypt(&second), Opened(_));
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn compare_paths(hosts: Hosts, is_encrypted: bool) {
     }
     assert!(benches[1].is_traced());
     let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
-    assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
+    std::assert_matches!(fast_path_counts, [(4000..), 0, (2000..)]);
     let min_packets = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
     let peer_packets = benches[0].tunnels.each_ref().map(min_packets);
     assert!(forwarded_frames > 4 * STEPS);

@@ -54,7 +54,7 @@ fn batched_lookups_agree_with_the_slow_path() {
         assert_eq!(batched, traced, "step {number}: {step:02x?}");
     }
     let counts = benches.map(|(mut bench, ..)| bench.switch().fast_path_packets());
-    assert!(matches!(counts, [0, (3000..)]), "{counts:?}");
+    std::assert_matches!(counts, [0, (3000..)]);
 }
 
 #[test]

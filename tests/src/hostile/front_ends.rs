@@ -148,7 +148,7 @@ impl Objects {
         }
         for backend in self.services.values().flatten() {
             let exists = |name| self.endpoints.contains_key(name);
-            assert!(matches!(backend, BackendTarget::Endpoint(name) if exists(name)), "{self:?}");
+            std::assert_matches!(backend, BackendTarget::Endpoint(name) if exists(name));
         }
         match result {
             Ok(Effect::Attached(name)) => assert!(self.endpoints.contains_key(name), "{self:?}"),

@@ -59,7 +59,7 @@ fn frames_of_the_cards_mtu_pass_with_any_tags() {
             let sent = frame(tags, MTU);
             sender.send(&sent, Offload::PLAIN);
             let received = receiver.receive_until(&SOURCE, |frames| !frames.is_empty());
-            assert!(matches!(&received[..], [(bytes, _)] if *bytes == sent), "{tags:?}");
+            std::assert_matches!(&received[..], [(bytes, _)] if *bytes == sent);
         }
     }
 }

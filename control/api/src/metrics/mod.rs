@@ -16,7 +16,6 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::mpsc;
@@ -37,7 +36,7 @@ pub struct ScrapeRequest(oneshot::Sender<(MetricsSnapshot, DeferredReads)>);
 pub struct Metrics {
     requests: UnboundedReceiver<ScrapeRequest>,
     collector: Collector,
-    _thread: Option<ServiceThread<Infallible>>,
+    _thread: Option<ServiceThread<!>>,
 }
 
 impl Metrics {
@@ -64,22 +63,21 @@ impl Metrics {
 fn spawn_server(
     address: SocketAddr,
     sender: UnboundedSender<ScrapeRequest>,
-) -> io::Result<ServiceThread<Infallible>> {
+) -> io::Result<ServiceThread<!>> {
     let listener = TcpListener::bind(address);
     let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (ready_sender, ready_receiver) = mpsc::channel();
-    let thread =
-        ServiceThread::start("metrics", move |mut shutdown: UnboundedReceiver<Infallible>| {
-            confine(SandboxProfile::Serve);
-            let _ = ready_sender.send(());
-            LocalSet::new().block_on(&runtime, async {
-                tokio::select! {
-                    _ = shutdown.recv() => {}
-                    () = server::serve(address, listener, sender) => {}
-                }
-            });
-        })?;
+    let thread = ServiceThread::start("metrics", move |mut shutdown: UnboundedReceiver<!>| {
+        confine(SandboxProfile::Serve);
+        let _ = ready_sender.send(());
+        LocalSet::new().block_on(&runtime, async {
+            tokio::select! {
+                _ = shutdown.recv() => {}
+                () = server::serve(address, listener, sender) => {}
+            }
+        });
+    })?;
     // Wait until the metrics thread has entered its sandbox, so that heddle does not report
     // readiness earlier.
     let _ = ready_receiver.recv();

@@ -1,6 +1,5 @@
 //! The HTTP/1.1 server for `/metrics`, on the metrics thread. One request per connection.
 
-use std::convert::Infallible;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -90,7 +89,7 @@ async fn bind_with_retry(
 
 async fn serve_client(pages: &PageCache, stream: TcpStream) {
     let service = service_fn(|request: Request<Incoming>| async move {
-        Ok::<_, Infallible>(pages.respond(request.method(), request.uri().path()).await)
+        Ok::<_, !>(pages.respond(request.method(), request.uri().path()).await)
     });
     let connection = http_server().serve_connection(TokioIo::new(stream), service);
     if let Ok(Err(error)) = timeout(CLIENT_TIMEOUT, connection).await {

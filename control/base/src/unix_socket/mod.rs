@@ -188,7 +188,7 @@ mod tests {
         let socket = Socket::bind(&path, None).unwrap();
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, SOCKET_MODE);
-        assert!(matches!(Socket::bind(&path, None), Err(SocketError::InUse(_))));
+        std::assert_matches!(Socket::bind(&path, None), Err(SocketError::InUse(_)));
         drop(socket);
         assert!(!path.exists());
         // A killed process leaves the path behind without a listener.
@@ -196,7 +196,7 @@ mod tests {
         assert!(path.exists());
         drop(Socket::bind(&path, None).unwrap());
         fs::write(&path, "precious").unwrap();
-        assert!(matches!(Socket::bind(&path, None), Err(SocketError::NotASocket(_))));
+        std::assert_matches!(Socket::bind(&path, None), Err(SocketError::NotASocket(_)));
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 }

@@ -5,7 +5,6 @@
 //! flight. A release is stored locally before it is sent, so no two hosts hold the same block.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::mem::replace;
@@ -82,7 +81,7 @@ impl Queue {
 
     /// Runs while a request is in flight: moves new operations to the backlog, and fails each one
     /// at its deadline.
-    async fn expire_backlog(&mut self, reason: &str) -> Infallible {
+    async fn expire_backlog(&mut self, reason: &str) -> ! {
         loop {
             let deadline = self.backlog.front().map(|(deadline, ..)| *deadline);
             tokio::select! {
@@ -302,10 +301,10 @@ mod tests {
                 () = AllocClient::new(managers, grants, Rc::default(), queued).run(HostId(1)) => panic!(),
                 results = results => results,
             };
-            assert!(matches!(early.0, Err(GrantError::Unanswered(_))), "{early:?}");
+            std::assert_matches!(early.0, Err(GrantError::Unanswered(_)));
             let timeout_range = MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY;
             assert!(timeout_range.contains(&early.1), "{early:?}");
-            assert!(matches!(late.0, Ok(Grant::Port { .. })), "{late:?}");
+            std::assert_matches!(late.0, Ok(Grant::Port { .. }));
         });
     }
 }

@@ -5,7 +5,6 @@
 use std::cell::Cell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -135,7 +134,7 @@ impl ManagerSession {
         &self,
         clients: &mut BTreeMap<SocketAddr, RpcClient>,
         current: SocketAddr,
-    ) -> Infallible {
+    ) -> ! {
         let mut addr_watch = self.managers.addresses.subscribe();
         loop {
             let managers = addr_watch.borrow_and_update().clone();

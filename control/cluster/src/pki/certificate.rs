@@ -233,10 +233,10 @@ mod tests {
         assert_eq!(super::issued(&cert, &der(&ca.certificate).unwrap()), Some(NOW));
         assert_eq!(verify(&ca, NOW).unwrap(), CLAIMS);
         assert_eq!(verify(&ca, NOW - MAX_CLOCK_SKEW / 2).unwrap(), CLAIMS);
-        assert!(matches!(verify(&ca, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_))));
-        assert!(matches!(verify(&other_ca, NOW), Err(Error::Foreign(_))));
+        std::assert_matches!(verify(&ca, NOW + LIFETIME + MAX_CLOCK_SKEW), Err(Error::Foreign(_)));
+        std::assert_matches!(verify(&other_ca, NOW), Err(Error::Foreign(_)));
         let result = HostClaims::of(&peer_cert, &der(&ca.certificate).unwrap(), NOW);
-        assert!(matches!(result, Err(Error::Foreign(_))), "{result:?}");
+        std::assert_matches!(result, Err(Error::Foreign(_)));
         let public_key =
             |certificate| EndEntityCert::try_from(certificate).unwrap().subject_public_key_info();
         assert_eq!(public_key(&cert), public_key(&peer_cert));
@@ -260,7 +260,7 @@ mod tests {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let peer_cert = CertificateParams::default().self_signed(&key).unwrap();
         let result = Authority::new().unwrap().issue(peer_cert.der(), CLAIMS, NOW);
-        assert!(matches!(result, Err(Error::OtherKey)), "{result:?}");
+        std::assert_matches!(result, Err(Error::OtherKey));
     }
 
     #[test]

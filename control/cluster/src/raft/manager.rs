@@ -2,7 +2,6 @@
 //! keeps voters and learners in step with member roles and rotates the gossip keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -355,7 +354,7 @@ impl Manager {
             }
             VOTE_PATH => dispatch(body, async |vote| raft.vote(vote).await).await,
             PRE_VOTE_PATH => {
-                let pre_vote = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
+                let pre_vote = async |request| Ok::<_, !>(self.would_vote(request).await);
                 dispatch(body, pre_vote).await
             }
             SNAPSHOT_PATH => {

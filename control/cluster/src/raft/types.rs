@@ -2,7 +2,6 @@
 //! for simulations.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use openraft::rt::AsyncRuntime;
@@ -92,17 +91,17 @@ pub fn seed(seed: u64) {
 }
 
 impl TryRng for Random {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         RANDOM.with_borrow_mut(TryRng::try_next_u32)
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         RANDOM.with_borrow_mut(TryRng::try_next_u64)
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         RANDOM.with_borrow_mut(|random| random.try_fill_bytes(bytes))
     }
 }

@@ -247,7 +247,7 @@ mod tests {
         assert_eq!(error("deny tcp to"), BadRule::Missing("to"));
         assert_eq!(error("deny from a from b"), BadRule::Twice("from"));
         assert_eq!(error("deny to a/b"), BadRule::Who("a/b".to_owned()));
-        assert!(matches!(error("deny to 10.0.9.1/24"), BadRule::Prefix(..)));
+        std::assert_matches!(error("deny to 10.0.9.1/24"), BadRule::Prefix(..));
         for port in ["0", "65536", "9-8", "http", "1-"] {
             assert_eq!(error(&format!("deny tcp port {port}")), BadRule::Port(port.to_owned()));
         }

@@ -263,8 +263,8 @@ mod tests {
         assert_eq!(parse_secs("300s"), Ok(300));
         assert_eq!("500ms".parse::<Interval>().unwrap().duration(), Duration::from_millis(500));
         assert_eq!("300s".parse::<Interval>().unwrap().to_string(), "5m");
-        assert!(matches!(parse_secs("5m2h"), Err(BadUnit::Order { .. })));
-        assert!(matches!(parse_secs("1h1h"), Err(BadUnit::Order { .. })));
+        std::assert_matches!(parse_secs("5m2h"), Err(BadUnit::Order { .. }));
+        std::assert_matches!(parse_secs("1h1h"), Err(BadUnit::Order { .. }));
     }
 
     #[test]
@@ -300,20 +300,20 @@ mod tests {
     #[test]
     fn malformed_quantities_get_specific_errors() {
         let parse_error = |text: &str| text.parse::<Size>().unwrap_err();
-        assert!(matches!(parse_error(""), BadUnit::NoNumber { .. }));
-        assert!(matches!(parse_error("-1B"), BadUnit::NoNumber { .. }));
-        assert!(matches!(parse_error("64"), BadUnit::NoUnit { .. }));
-        assert!(matches!(parse_error("1,5GiB"), BadUnit::Fraction { .. }));
-        assert!(matches!(parse_error("1.5B"), BadUnit::Fraction { .. }));
-        assert!(matches!(parse_error("1GiB2"), BadUnit::UnknownUnit { .. }));
-        assert!(matches!(parse_error("99999999999TiB"), BadUnit::TooLarge { .. }));
+        std::assert_matches!(parse_error(""), BadUnit::NoNumber { .. });
+        std::assert_matches!(parse_error("-1B"), BadUnit::NoNumber { .. });
+        std::assert_matches!(parse_error("64"), BadUnit::NoUnit { .. });
+        std::assert_matches!(parse_error("1,5GiB"), BadUnit::Fraction { .. });
+        std::assert_matches!(parse_error("1.5B"), BadUnit::Fraction { .. });
+        std::assert_matches!(parse_error("1GiB2"), BadUnit::UnknownUnit { .. });
+        std::assert_matches!(parse_error("99999999999TiB"), BadUnit::TooLarge { .. });
         let message = "`1gbps` is ambiguous: it may mean bytes per second, as for tc (`GB/s`), or bits (`Gbit`)";
         assert_eq!("1gbps".parse::<BitRate>().unwrap_err().to_string(), message);
-        assert!(matches!("5M".parse::<Interval>(), Err(BadUnit::Ambiguous { .. })));
-        assert!(matches!("10m".parse::<BitRate>(), Err(BadUnit::UnknownUnit { .. })));
+        std::assert_matches!("5M".parse::<Interval>(), Err(BadUnit::Ambiguous { .. }));
+        std::assert_matches!("10m".parse::<BitRate>(), Err(BadUnit::UnknownUnit { .. }));
         let max = format!("{}ns", u64::MAX);
         assert!(max.parse::<Interval>().is_ok());
-        assert!(matches!(format!("1s{max}").parse::<Interval>(), Err(BadUnit::TooLarge { .. })));
+        std::assert_matches!(format!("1s{max}").parse::<Interval>(), Err(BadUnit::TooLarge { .. }));
     }
 
     proptest! {

@@ -216,10 +216,10 @@ mod tests {
         let (received, files) = receiver.receive().unwrap();
         assert!(*received == payload && inodes_of(&files) == expected);
         let message = receiver.receive_message();
-        assert!(matches!(message, Ok(HandoffMessage::Refused(reason)) if reason == "no"));
+        std::assert_matches!(message, Ok(HandoffMessage::Refused(reason)) if reason == "no");
         sender_thread.join().unwrap();
         assert!(receiver.wait_for_exit());
-        assert!(matches!(receiver.receive_message(), Err(Error::Broken(_))));
+        std::assert_matches!(receiver.receive_message(), Err(Error::Broken(_)));
     }
 
     #[test]

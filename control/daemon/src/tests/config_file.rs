@@ -85,7 +85,7 @@ fn endpoint_without_a_free_address_is_skipped_and_other_changes_still_apply() {
 
     restarted.add(Kind::Network, db_network());
     let left_out = restarted.daemon.reload().unwrap().left_out;
-    assert!(matches!(&left_out[..], [line] if line.contains("`x`") && line.contains("address")));
+    std::assert_matches!(&left_out[..], [line] if line.contains("`x`") && line.contains("address"));
     let error =
         restarted.daemon.update(Kind::Endpoint, "x", json!({ "aliases": ["y"] })).unwrap_err();
     assert!(matches!(error, Error::Plan(_)), "{error}");

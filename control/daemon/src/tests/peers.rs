@@ -14,7 +14,10 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote);
     let unset_patch = || json!({ "fingerprint": null });
-    assert!(matches!(node.daemon.update(Kind::Peer, "b", unset_patch()), Err(Error::Clash { .. })));
+    std::assert_matches!(
+        node.daemon.update(Kind::Peer, "b", unset_patch()),
+        Err(Error::Clash { .. })
+    );
     node.patch(Kind::Peer, "c", unset_patch());
     node.patch(Kind::Peer, "b", json!({ "address": "192.0.2.99" }));
 }
@@ -28,10 +31,13 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote.clone());
     let unnamed_remote = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
-    assert!(matches!(node.daemon.create(Kind::Remote, unnamed_remote), Err(Error::Invalid { .. })));
-    assert!(matches!(node.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
+    std::assert_matches!(
+        node.daemon.create(Kind::Remote, unnamed_remote),
+        Err(Error::Invalid { .. })
+    );
+    std::assert_matches!(node.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. }));
     let duplicate = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
-    assert!(matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. })));
+    std::assert_matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. }));
 
     node.patch(Kind::Remote, "r", json!({ "peer": "c" }));
     let inspected = node.daemon.inspect(Kind::Remote, "r").unwrap();
@@ -52,7 +58,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     assert_eq!(restarted.objects_json(), node.objects_json());
     restarted.daemon.remove(Kind::Remote, "r").unwrap();
     restarted.daemon.remove(Kind::Peer, "c").unwrap();
-    assert!(matches!(restarted.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. })));
+    std::assert_matches!(restarted.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. }));
 }
 
 #[test]

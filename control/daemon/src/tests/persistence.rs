@@ -41,7 +41,7 @@ fn device_record_stays_in_the_store_until_the_device_is_removed() {
 fn second_daemon_on_one_state_directory_is_refused() {
     let node = TestDaemon::new(WEB_TOML);
     let result = Daemon::start(&node.directory.path().join("heddle.toml"));
-    assert!(matches!(result.err(), Some(Error::Store(store::Error::InUse { .. }))));
+    std::assert_matches!(result.err(), Some(Error::Store(store::Error::InUse { .. })));
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -46,7 +46,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     let service_toml = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
     restarted.configure(&format!("{WEB_TOML}{service_toml}"));
     let left_out = restarted.daemon.reload().unwrap().left_out;
-    assert!(matches!(&left_out[..], [line] if line.contains("the service `s`")), "{left_out:?}");
+    std::assert_matches!(&left_out[..], [line] if line.contains("the service `s`"));
     assert_eq!(service_json(&restarted)["origin"], "file");
 }
 

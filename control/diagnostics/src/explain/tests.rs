@@ -200,7 +200,7 @@ fn raw_frame_enters_at_the_port_of_its_source_mac() {
     assert_eq!(runt.drops[0].reason, "runt");
     let error_for = |frame: &str| run_explain(frame.to_owned(), None).unwrap_err();
     for invalid_hex in ["0", "0g", "é"] {
-        assert!(matches!(error_for(invalid_hex), Error::Refused(RequestError::NotHex)));
+        std::assert_matches!(error_for(invalid_hex), Error::Refused(RequestError::NotHex));
     }
-    assert!(matches!(error_for(""), Error::Refused(RequestError::NoSender(_))));
+    std::assert_matches!(error_for(""), Error::Refused(RequestError::NoSender(_)));
 }

@@ -360,7 +360,7 @@ fn input_capture_is_never_overwritten() {
     std::fs::rename(&replay.options.inputs[0].file, &file).unwrap();
     let contents = std::fs::read(&file).unwrap();
     replay.options.inputs[0].file = replay.dir.path().join("out/../out/w2.pcap");
-    assert!(matches!(run(&replay.options, &mut Vec::new()), Err(Error::Overwritten(_))));
+    std::assert_matches!(run(&replay.options, &mut Vec::new()), Err(Error::Overwritten(_)));
     assert_eq!(std::fs::read(&file).unwrap(), contents);
 }
 

@@ -139,6 +139,6 @@ mod tests {
         let output = Program::find("seq").unwrap().run(&["100000"]).unwrap();
         assert_eq!(output.lines().count(), 100_000);
         assert_eq!(Program::find("false").unwrap().run(&[]).unwrap_err().exit_code(), Some(1));
-        assert!(matches!(Program::find("heddle-absent"), Err(ProgramError::Missing(_))));
+        std::assert_matches!(Program::find("heddle-absent"), Err(ProgramError::Missing(_)));
     }
 }

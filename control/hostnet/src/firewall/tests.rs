@@ -331,7 +331,7 @@ fn disabled_forwarding_and_missing_route_are_reported() {
         let flow =
             Flow { source, destination, protocol: protocol::ICMP, ports: None, is_new: true };
         sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
-        assert!(matches!(flow.onward("out").unwrap(), Onward::NotForwarding(_)));
+        std::assert_matches!(flow.onward("out").unwrap(), Onward::NotForwarding(_));
         sh("echo 1 >/proc/sys/net/ipv4/ip_forward; iptables-nft -A FORWARD -o out -j DROP");
         let Onward::Forwarded { device, request, reply } = flow.onward("out").unwrap() else {
             panic!()

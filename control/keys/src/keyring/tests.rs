@@ -311,7 +311,7 @@ fn simultaneous_key_exchanges_are_resolved_in_favour_of_the_lower_fingerprint() 
         let outgoing = test.propose();
         let incoming = test.accept(fingerprint);
         let closed_conn = if local_wins { incoming } else { outgoing };
-        assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed_conn));
+        std::assert_matches!(test.actions()[..], [Action::Close(conn)] if conn == closed_conn);
         let has_replied = !test.receive(incoming, Message::Propose(sa_params())).is_empty();
         assert_eq!(has_replied, !local_wins);
     }
@@ -432,7 +432,7 @@ fn first_exchanges_begin_in_the_order_of_the_spec() {
     });
     let mut test = Fixture::new(&peers);
     for expected in peers {
-        assert!(matches!(test.actions()[..], [Action::Connect(_, peer)] if peer == expected));
+        std::assert_matches!(test.actions()[..], [Action::Connect(_, peer)] if peer == expected);
         test.now += HANDSHAKE_SPACING;
     }
 }

@@ -94,11 +94,11 @@ fn quarantined_address_can_be_claimed_only_by_its_last_owner() {
     ipam.claim("lan", address, "a", secs(0)).unwrap();
     ipam.release("lan", address, "a", secs(0)).unwrap();
     let error = ipam.claim("lan", address, "b", secs(59)).unwrap_err();
-    assert!(matches!(error, Error::Resting { left, .. } if left == secs(1)));
+    std::assert_matches!(error, Error::Resting { left, .. } if left == secs(1));
     ipam.claim("lan", address, "a", secs(59)).unwrap();
-    assert!(matches!(ipam.claim("lan", address, "b", secs(999)), Err(Error::Taken { .. })));
+    std::assert_matches!(ipam.claim("lan", address, "b", secs(999)), Err(Error::Taken { .. }));
     ipam.release("lan", address, "a", secs(60)).unwrap();
-    assert!(matches!(ipam.release("lan", address, "a", secs(60)), Err(Error::NotHeld { .. })));
+    std::assert_matches!(ipam.release("lan", address, "a", secs(60)), Err(Error::NotHeld { .. }));
     ipam.claim("lan", address, "b", secs(120)).unwrap();
 }
 
@@ -129,7 +129,7 @@ fn gateway_reserved_and_broadcast_addresses_cannot_be_claimed() {
         assert!(matches!(error, Error::NotForEndpoints { .. }), "{address}");
     }
     let result = ipam.claim("lan", ip("10.0.10.1"), "a", secs(0));
-    assert!(matches!(result, Err(Error::Outside { .. })));
+    std::assert_matches!(result, Err(Error::Outside { .. }));
     assert_eq!(allocate_next(&mut ipam, Family::V4, "a", 0).unwrap(), "10.0.9.1/24");
     assert_eq!(allocate_next(&mut ipam, Family::V6, "a", 0).unwrap(), "fd00::2/64");
 }
@@ -139,10 +139,13 @@ fn point_to_point_subnets_have_no_network_or_broadcast_address() {
     let mut p2p = ipam_with(json!({ "subnets": ["10.0.9.6/31", "fd00::4/127"] }));
     assert_eq!(allocate_next(&mut p2p, Family::V4, "a", 0).unwrap(), "10.0.9.7/31");
     assert_eq!(allocate_next(&mut p2p, Family::V6, "a", 0).unwrap(), "fd00::5/127");
-    assert!(matches!(allocate_next(&mut p2p, Family::V4, "b", 0), Err(Error::Exhausted { .. })));
+    std::assert_matches!(allocate_next(&mut p2p, Family::V4, "b", 0), Err(Error::Exhausted { .. }));
     let mut host = ipam_with(json!({ "subnets": ["10.0.9.6/32"] }));
-    assert!(matches!(allocate_next(&mut host, Family::V4, "a", 0), Err(Error::Exhausted { .. })));
-    assert!(matches!(allocate_next(&mut host, Family::V6, "a", 0), Err(Error::NoSubnet { .. })));
+    std::assert_matches!(
+        allocate_next(&mut host, Family::V4, "a", 0),
+        Err(Error::Exhausted { .. })
+    );
+    std::assert_matches!(allocate_next(&mut host, Family::V6, "a", 0), Err(Error::NoSubnet { .. }));
 }
 
 #[test]

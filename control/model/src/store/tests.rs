@@ -114,13 +114,13 @@ fn vnis_survive_reopening_and_an_invalid_vni_is_reported_as_corruption() {
     let store = Store::open(directory.path()).unwrap();
     assert_eq!(store.load().unwrap().vnis, [("y".to_owned(), Vni::new(0x00ff_ffff).unwrap())]);
     store.transaction(|write| Ok(write.open_table(VNIS)?.insert("x", 1 << 24).map(drop)?)).unwrap();
-    assert!(matches!(store.load(), Err(Error::Corrupt { .. })));
+    std::assert_matches!(store.load(), Err(Error::Corrupt { .. }));
 }
 
 #[test]
 fn second_open_fails_while_the_file_is_in_use() {
     let (directory, _store) = new_store();
-    assert!(matches!(Store::open(directory.path()), Err(Error::InUse { .. })));
+    std::assert_matches!(Store::open(directory.path()), Err(Error::InUse { .. }));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn state_file_of_a_newer_format_is_rejected() {
     store.transaction(|write| Ok(write.open_table(META)?.insert("format", 7).map(drop)?)).unwrap();
     drop(store);
     let error = Store::open(directory.path()).unwrap_err();
-    assert!(matches!(error, Error::Newer { found: 7, .. }));
+    std::assert_matches!(error, Error::Newer { found: 7, .. });
     assert!(error.to_string().contains(FILE_NAME));
 }
 
@@ -139,7 +139,7 @@ fn non_database_file_is_reported_as_corrupt() {
     for content in [&b"not a database"[..], &[0; 4_096], &[0xff; 65_537]] {
         fs::write(directory.path().join(FILE_NAME), content).unwrap();
         let error = Store::open(directory.path()).unwrap_err();
-        assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
+        std::assert_matches!(error, Error::Corrupt { .. });
         assert!(error.to_string().contains(FILE_NAME));
     }
 }

@@ -54,7 +54,6 @@ mod translate;
 mod unenforced_rules;
 mod waiting_endpoints;
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -246,8 +245,7 @@ async fn retry_cleanup(remove: impl AsyncFn() -> Result<()>) {
 }
 
 async fn serve_connection(stream: UnixStream, peer: EngineProcess, driver: Rc<Driver>) {
-    let service =
-        service_fn(|request| async { Ok::<_, Infallible>(respond(&driver, peer, request).await) });
+    let service = service_fn(|request| async { Ok::<_, !>(respond(&driver, peer, request).await) });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
     {
         tracing::debug!(%error, "connection to Docker lost");

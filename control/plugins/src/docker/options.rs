@@ -559,7 +559,7 @@ mod tests {
         assert_eq!(aliases(&container_options("com.docker.network.endpoint.sysctls")), Ok(vec![]));
         assert_eq!(aliases(&container_options("team")), Ok(vec![]));
         let rules = BTreeMap::from([("com.example.rules".to_owned(), json!("deny any"))]);
-        assert!(matches!(aliases(&rules), Err(OptionError::Misspelt(_))));
+        std::assert_matches!(aliases(&rules), Err(OptionError::Misspelt(_)));
         assert!(aliases(&container_options("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

@@ -133,7 +133,7 @@ mod tests {
         for options in
             [json!({ MTU_KEY: "90" }), json!({ MTU_KEY: "-1" }), json!({ "host_route": "x" })]
         {
-            assert!(matches!(normalized(options), Err(OptionError::Invalid { .. })));
+            std::assert_matches!(normalized(options), Err(OptionError::Invalid { .. }));
         }
     }
 }

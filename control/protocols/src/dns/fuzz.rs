@@ -85,7 +85,7 @@ fn process_response(bytes: &[u8]) {
         let submit_query = |forwarder: &mut Forwarder<u8, ()>| {
             forwarder.ask(key.clone(), &request, (0, ()), &mut || 7, Duration::ZERO)
         };
-        assert!(matches!(submit_query(&mut forwarder), QueryOutcome::Begun(1)));
+        std::assert_matches!(submit_query(&mut forwarder), QueryOutcome::Begun(1));
         let outcome = forwarder.hear(1, 0, (bytes, is_stream), Duration::ZERO);
         let UpstreamOutcome::Over(_, response) = outcome else { continue };
         let respond =

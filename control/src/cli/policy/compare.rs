@@ -252,7 +252,7 @@ mod tests {
             ([none(), none()], Some(misspelt), "`dn` in its rules matches nothing"),
         ] {
             let problems = problems(options, found);
-            assert!(matches!(&problems[..], [one] if one.contains(expected)), "{problems:?}");
+            std::assert_matches!(&problems[..], [one] if one.contains(expected));
         }
     }
 }

@@ -174,18 +174,18 @@ mod tests {
         let config = Configuration::parse(&text, "test").unwrap();
         let load = |workers| StaticSa::load_all(&config, workers);
 
-        assert!(matches!(load(1), Err(Error::Unreadable { .. })));
+        std::assert_matches!(load(1), Err(Error::Unreadable { .. }));
         write(&first, &format!("{}\n", "0f".repeat(20)), 0o640);
-        assert!(matches!(load(1), Err(Error::Exposed { mode: 0o640, .. })));
+        std::assert_matches!(load(1), Err(Error::Exposed { mode: 0o640, .. }));
         write(&first, &format!("{}\n", "0f".repeat(20)), 0o600);
         for bad in ["", "0f", &"0g".repeat(20), &"0f".repeat(21), &"0f".repeat(200)] {
             write(&second, bad, 0o600);
             assert!(matches!(load(1), Err(Error::Malformed { digits: 40, .. })), "{bad}");
         }
         write(&second, &"0F".repeat(20), 0o600);
-        assert!(matches!(load(1), Err(Error::Shared { .. })));
+        std::assert_matches!(load(1), Err(Error::Shared { .. }));
         write(&second, &"f0".repeat(20), 0o400);
-        assert!(matches!(load(2), Err(Error::TooFew { found: 1, workers: 2, .. })));
+        std::assert_matches!(load(2), Err(Error::TooFew { found: 1, workers: 2, .. }));
         let sas = load(1).unwrap();
         assert!(sas.iter().all(|sa| sa.in_udp && sa.key().is_some()));
         assert!(!format!("{sas:?}").contains("15"), "secrets are not shown");

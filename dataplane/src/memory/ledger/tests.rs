@@ -31,7 +31,7 @@ fn frame_given_to_the_kernel_is_reclaimed_unchanged_and_only_once() {
         let Return::Frame(frame) = reclaimed else { panic!("{size:?} did not come back") };
         assert_eq!((frame.bytes().as_ptr(), frame.tag(), frame.bytes()[256]), (start, tag, 67));
         let second_reclaim = ledger.reclaim(&mut socket, Purpose::Fill, address);
-        assert!(matches!(second_reclaim, Return::Foreign));
+        std::assert_matches!(second_reclaim, Return::Foreign);
         pools[0].give(frame);
     }
     assert_eq!(free_slots(&mut pools), SLOTS);
@@ -47,10 +47,10 @@ fn frame_cannot_be_reclaimed_through_another_socket_or_ring() {
     for address in
         [offset + SMALL_BYTES, offset.wrapping_sub(1), umem_end, umem_end + 67, usize::MAX]
     {
-        assert!(matches!(ledger.reclaim(&mut owner, Purpose::Fill, address), Return::Foreign));
+        std::assert_matches!(ledger.reclaim(&mut owner, Purpose::Fill, address), Return::Foreign);
     }
-    assert!(matches!(ledger.reclaim(&mut socket2, Purpose::Fill, offset), Return::Foreign));
-    assert!(matches!(ledger.reclaim(&mut owner, Purpose::Transmit, offset), Return::Foreign));
+    std::assert_matches!(ledger.reclaim(&mut socket2, Purpose::Fill, offset), Return::Foreign);
+    std::assert_matches!(ledger.reclaim(&mut owner, Purpose::Transmit, offset), Return::Foreign);
     ledger.reclaim_all(&mut socket2, Purpose::Fill, |frame| panic!("{frame:?}"));
     assert_eq!(ledger.lent(&owner, Purpose::Fill), 1);
     ledger.reclaim_all(&mut owner, Purpose::Fill, |frame| pools[1].give(frame));
@@ -65,7 +65,7 @@ fn multi_buffer_frame_is_reclaimed_with_its_last_descriptor() {
     let offset = ledger.lend(frame, &mut socket, Purpose::Transmit, 3).unwrap();
     for address in [offset + 300, offset + RUN_BYTES - 1] {
         let partial_result = ledger.reclaim(&mut socket, Purpose::Transmit, address);
-        assert!(matches!(partial_result, Return::Part));
+        std::assert_matches!(partial_result, Return::Part);
     }
     let result = ledger.reclaim(&mut socket, Purpose::Transmit, offset + 4396);
     let Return::Frame(frame) = result else { panic!("{result:?}") };
@@ -98,7 +98,7 @@ fn hot_restart_transfers_all_packet_buffers_to_the_new_process() {
     let dup_fd = |file: BorrowedFd<'_>| file.try_clone_to_owned().unwrap();
     let map_arena = |geometry| Arena::take_over(dup_fd(ledger.arena().memfd()), geometry);
     let oversized_result = map_arena(Geometry { small: 5000, ..GEOMETRY });
-    assert!(matches!(oversized_result, Err(crate::memory::ArenaError::Short { .. })));
+    std::assert_matches!(oversized_result, Err(crate::memory::ArenaError::Short { .. }));
     ExclusiveFile::release(ledger.arena().memfd());
     ExclusiveFile::release(ledger.file().unwrap());
     let mut pools = map_arena(GEOMETRY).unwrap();

@@ -99,6 +99,6 @@ mod tests {
         assert_eq!(decode(0x2000_0001, &[7; 68]), [7; 68], "the length alone is no FCS");
         let link = Link::from_pcap_field(0x2400_0001.into());
         assert_eq!(link.decode_frame(&[7; 2], 7).unwrap(), [7, 7, 0]);
-        assert!(matches!(link.decode_frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. })));
+        std::assert_matches!(link.decode_frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. }));
     }
 }

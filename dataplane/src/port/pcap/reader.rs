@@ -287,11 +287,11 @@ mod tests {
         let error_of = |file: &[u8]| first_record(file).unwrap_err();
         let CaptureError { record, fault } = error_of(&build_pcap(header, &[]));
         assert!(record == 0 && matches!(fault, Fault::LinkType(DataLink::PPP)), "{fault}");
-        assert!(matches!(error_of(b"").fault, Fault::Empty));
-        assert!(matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
-        assert!(matches!(error_of(b"this is no capture").fault, Fault::Format(_)));
+        std::assert_matches!(error_of(b"").fault, Fault::Empty);
+        std::assert_matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16);
+        std::assert_matches!(error_of(b"this is no capture").fault, Fault::Format(_));
         let far_future_file = pcapng_file(&tsresol_option(0), u64::from(u32::MAX) + 1);
-        assert!(matches!(error_of(&far_future_file).fault, Fault::Time(_)));
+        std::assert_matches!(error_of(&far_future_file).fault, Fault::Time(_));
     }
 
     #[test]

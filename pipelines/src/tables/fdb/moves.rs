@@ -287,9 +287,7 @@ mod tests {
                     "the count restarts"
                 );
             }
-            assert!(
-                matches!(try_move(&moves, 1, 9, 1, last_held_tick + 2), MoveDecision::StartsHold { original, .. } if original == entry_on(6))
-            );
+            std::assert_matches!(try_move(&moves, 1, 9, 1, last_held_tick + 2), MoveDecision::StartsHold { original, .. } if original == entry_on(6));
         }
     }
 
@@ -333,10 +331,13 @@ mod tests {
             }
         }
         for host in 0..4 {
-            assert!(matches!(try_move(&moves, host, 9, 1, 102), MoveDecision::Held { .. }));
+            std::assert_matches!(try_move(&moves, host, 9, 1, 102), MoveDecision::Held { .. });
         }
         // Once the holds expire, the records are reused.
         (0..4).for_each(|n| _ = try_move(&moves, 67, 9, n, 100 + HOLD));
-        assert!(matches!(try_move(&moves, 67, 9, 4, 100 + HOLD), MoveDecision::StartsHold { .. }));
+        std::assert_matches!(
+            try_move(&moves, 67, 9, 4, 100 + HOLD),
+            MoveDecision::StartsHold { .. }
+        );
     }
 }

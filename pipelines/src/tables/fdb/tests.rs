@@ -103,7 +103,7 @@ fn flap_until_damped(table: &Table, now: Tick) -> Learned {
 #[test]
 fn failovers_are_not_damped_and_a_hold_ends_when_its_port_falls_silent() {
     let table = table(lines_for(67), 4);
-    assert!(matches!(flap_until_damped(&table, Tick(1000)), Learned::Damped { .. }));
+    std::assert_matches!(flap_until_damped(&table, Tick(1000)), Learned::Damped { .. });
     for failover in 0..67 {
         let (port, now) = (2 + failover % 2, Tick(1000 + WINDOW + u32::from(failover / 2)));
         assert!(
@@ -140,7 +140,7 @@ fn flapping_mac_stays_on_its_current_port_if_its_original_port_is_at_its_limit()
     assert_eq!(learn_limited(1, 2), Learned::Moved { from: PortId(1) });
     assert_eq!(learn_limited(2, 1), Learned::New, "fills the original port");
     for port in [3, 2, 3] {
-        assert!(matches!(learn_limited(1, port), Learned::Moved { .. }));
+        std::assert_matches!(learn_limited(1, port), Learned::Moved { .. });
     }
     assert_eq!(learn_limited(1, 2), Learned::Damped { at: PortId(3), until: Tick(1 + HOLD) });
     assert_eq!(table.lookup(key(1), Tick(1), AGEING), Some(at(3)));
@@ -205,7 +205,7 @@ fn mac_flood_does_not_evict_the_entries_of_other_ports() {
     }
     for host in 1000..101_000 {
         let outcome = table.learn(key(host), at(0), Tick(1), NO_LIMIT);
-        assert!(matches!(outcome, Learned::New | Learned::Full), "{outcome:?}");
+        std::assert_matches!(outcome, Learned::New | Learned::Full);
     }
     assert!((0..67).all(|n| table.lookup(key(n), Tick(1), AGEING) == Some(at(1))));
     assert_eq!(table.slots(), slots);
@@ -237,7 +237,7 @@ fn a_million_addresses_fit_in_forty_bytes_each() {
     let table = Arc::new(Table::new(lines, 1, SEED).unwrap());
     for host in 0..MILLION {
         let outcome = table.learn(key(host), at(0), Tick(1), NO_LIMIT);
-        assert!(matches!(outcome, Learned::New | Learned::Full));
+        std::assert_matches!(outcome, Learned::New | Learned::Full);
     }
     let hits = (0..MILLION).filter(|&n| table.lookup(key(n), Tick(1), AGEING).is_some()).count();
     assert_eq!(hits, table.len());

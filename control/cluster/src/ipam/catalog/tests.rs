@@ -88,9 +88,9 @@ fn cluster_service_keeps_its_published_port_after_its_creator_is_removed() {
     cluster.allocate(WORKER, put_service("front", &[8080], None)).unwrap();
     apply(&mut cluster.state, RaftOperation::Change(Change::Dismiss(WORKER)));
     let result = cluster.allocate(MANAGER, publish(Some(8080), "other", "web"));
-    assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
+    std::assert_matches!(result, Err(AllocError::PortTaken { .. }));
     let remove_web = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    assert!(matches!(cluster.allocate(MANAGER, remove_web()), Err(AllocError::InUse { .. })));
+    std::assert_matches!(cluster.allocate(MANAGER, remove_web()), Err(AllocError::InUse { .. }));
 
     cluster.remove_service("front");
     assert!(cluster.entries().is_empty() && cluster.state.allocations.publishing().is_empty());
@@ -112,7 +112,7 @@ fn recovery_from_a_backup_keeps_service_changes_made_after_the_backup() {
     cluster.state.catch_up_with(&view);
     assert_eq!(cluster.state.definitions(), view.networks);
     let result = cluster.allocate(WORKER, publish(Some(9090), "other", "web"));
-    assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
+    std::assert_matches!(result, Err(AllocError::PortTaken { .. }));
     cluster.allocate(WORKER, publish(Some(8081), "other", "web")).unwrap();
     cluster.allocate(MANAGER, put_service("new", &[9090], Some(revision))).unwrap();
     assert!(cluster.revision() > revision);
@@ -198,7 +198,7 @@ fn a_worker_takes_over_only_its_own_published_ports() {
     cluster.allocate(MANAGER, publish(Some(8080), "front", "web")).unwrap();
     cluster.allocate(WORKER, publish(Some(8081), "front", "web")).unwrap();
     let result = cluster.allocate(WORKER, put_service("front", &[8080], None));
-    assert!(matches!(result, Err(AllocError::PortTaken { host: MANAGER, .. })), "{result:?}");
+    std::assert_matches!(result, Err(AllocError::PortTaken { host: MANAGER, .. }));
     cluster.allocate(WORKER, put_service("front", &[8081], None)).unwrap();
 }
 
@@ -268,7 +268,7 @@ fn a_worker_gets_half_of_the_address_blocks() {
     };
     assert_eq!(cluster.fill_share("address blocks", network), 1021);
     let lease = || AllocRequest::Lease { network: "web".to_owned(), v6: false };
-    assert!(matches!(cluster.allocate(WORKER, lease()), Err(AllocError::OverShare(_))));
+    std::assert_matches!(cluster.allocate(WORKER, lease()), Err(AllocError::OverShare(_)));
     cluster.allocate(MANAGER, lease()).unwrap();
 }
 

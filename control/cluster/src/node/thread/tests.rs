@@ -272,10 +272,10 @@ fn removed_host_leaves_the_cluster() {
     first.wait_for_members(2);
     first.execute(AdminCommand::Dismiss("host-2".to_owned())).unwrap();
     second.wait_for_members(0);
-    assert!(matches!(second.execute(AdminCommand::Leave(false)), Err(Error::Alone)));
+    std::assert_matches!(second.execute(AdminCommand::Leave(false)), Err(Error::Alone));
     first.wait_for_members(1);
     let result = first.execute(AdminCommand::Dismiss("host-2".to_owned()));
-    assert!(matches!(result, Err(Error::NoHost(_))));
+    std::assert_matches!(result, Err(Error::NoHost(_)));
     first.execute(AdminCommand::Leave(false)).unwrap();
     first.init(4);
 }
@@ -350,11 +350,11 @@ fn subnet_pool_usage_is_reported_and_the_exhaustion_error_names_the_pool() {
 #[test]
 fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     let standalone_result = Host::start(3).allocate(lease_request());
-    assert!(matches!(standalone_result, Err(GrantError::Unanswered(_))));
+    std::assert_matches!(standalone_result, Err(GrantError::Unanswered(_)));
     let [mut first, mut second] = form_cluster(8);
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
     let result = first.allocate(create("web"));
-    assert!(matches!(result, Err(GrantError::Refused(AllocError::Exists(_)))));
+    std::assert_matches!(result, Err(GrantError::Refused(AllocError::Exists(_))));
     let creator = CatalogEntry::Creator(created.name.clone(), HostId(2)).to_pseudo_network();
     let definitions = [creator, created];
     for host in [&mut first, &mut second] {
@@ -365,7 +365,10 @@ fn managers_never_grant_the_same_ip_address_to_two_hosts() {
     assert_eq!((blocks.len(), peer_blocks.len()), (1, 1));
     assert!(!blocks[0].contains(peer_blocks[0].first) && !peer_blocks[0].contains(blocks[0].first));
     let claim = AllocRequest::Claim { network: "web".to_owned(), address: blocks[0].last };
-    assert!(matches!(second.allocate(claim), Err(GrantError::Refused(AllocError::Taken { .. }))));
+    std::assert_matches!(
+        second.allocate(claim),
+        Err(GrantError::Refused(AllocError::Taken { .. }))
+    );
     second.allocate(lease_request()).unwrap();
     let release =
         AllocRequest::Return { network: "web".to_owned(), first: peer_blocks.remove(0).first };

@@ -96,7 +96,7 @@ fn a_passive_host_asks_for_keys_and_reports_that_none_come() {
     for failure in [None, Some(KeyExchangeError::Silent)] {
         fixture.now = fixture.keyring.next_timeout().unwrap();
         let actions = fixture.actions();
-        assert!(matches!(actions[..], [Action::Report(PEER, PathEvent::RekeyDue)]), "{actions:?}");
+        std::assert_matches!(actions[..], [Action::Report(PEER, PathEvent::RekeyDue)]);
         assert_eq!(fixture.keyring.status(fixture.now)[0].failure, failure);
     }
 }

@@ -108,11 +108,10 @@ fn remote_endpoint_moving_to_another_peer_is_a_single_change() {
         plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
     let peers = &next.objects().peers;
     let (b, c) = (peers["b"].id, peers["c"].id);
-    assert!(matches!(
+    std::assert_matches!(
         &changes[..],
         [Change::PeerChanged { .. }, Change::PeerChanged { .. }, Change::RemoteChanged { old, new }]
-            if old.peer == b && new.peer == c
-    ));
+            if old.peer == b && new.peer == c);
     assert!(peers["b"].segments.is_empty() && peers["c"].segments.len() == 1);
     assert_eq!(retired, Default::default());
 }
@@ -123,7 +122,7 @@ fn endpoint_migrating_to_this_host_is_added_before_its_remote_entry_is_removed()
     let migrated_config = without_remote().to_owned() + &port("web", "q", "address = \"10.0.9.2\"");
     let Plan { next, changes, .. } = plan(&inventory, &migrated_config);
     let [changed, added, removed] = &changes[..] else { panic!("{changes:?}") };
-    assert!(matches!(changed, Change::PeerChanged { .. }));
+    std::assert_matches!(changed, Change::PeerChanged { .. });
     let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
     let Change::RemoteRemoved(remote) = removed else { panic!("{removed:?}") };
     assert_eq!((endpoint.segment, endpoint.mac), remote.mac_key());
@@ -162,7 +161,7 @@ fn changing_the_underlay_device_replaces_its_port() {
     let inventory = inventory_of(BASE);
     let new_vxlan_port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
     let changes = plan(&inventory, &new_vxlan_port).changes;
-    assert!(matches!(&changes[..], [Change::UnderlayChanged { old, new }] if old.id == new.id));
+    std::assert_matches!(&changes[..], [Change::UnderlayChanged { old, new }] if old.id == new.id);
     let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace("eth0", "eth1"));
     let [Change::UnderlayRemoved(old), Change::UnderlayAdded(new)] = &changes[..] else {
         panic!("{changes:?}")
@@ -197,8 +196,11 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
     let plan_with_mtu =
         |mtu| plan_all_with_link(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
     assert!(plan_with_mtu(1330).is_ok());
-    assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
-    assert!(matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
+    std::assert_matches!(
+        &plan_with_mtu(1329).unwrap_err()[..],
+        [PlanError::Mtu { most: 1279, .. }]
+    );
+    std::assert_matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]);
 }
 
 /// A derived MTU grows with the device's MTU, but never shrinks with it.
@@ -266,9 +268,9 @@ fn underlay_address_changes_only_when_a_replacement_is_assigned() {
 fn underlay_needs_an_ip_address_that_differs_from_those_of_the_peers() {
     let empty = Inventory::default();
     let result = plan_all_with_link(&empty, BASE, &Link::default());
-    assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
+    std::assert_matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]);
     let error = plan_error(&empty, &BASE.replace("192.0.2.12", "192.0.2.11"));
-    assert!(matches!(error, PlanError::PeerIsSelf { peer, .. } if peer == "b"));
+    std::assert_matches!(error, PlanError::PeerIsSelf { peer, .. } if peer == "b");
     let address_without_peers = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
         underlay(&plan_all_with_link(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap())
@@ -307,11 +309,10 @@ fn allocated_vni_is_stable_while_the_network_exists() {
     let Plan { next, changes, .. } =
         plan(&next, &overlay_config(&[("w", None), ("z", None), ("v", Some(4098))]));
     assert_eq!(["w", "z", "v"].map(|n| vni_of(&next, n)), [4096, 4097, 4098]);
-    assert!(matches!(
+    std::assert_matches!(
         &changes[..],
         [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::NetworkChanged { old, new }]
-            if old.id == new.id
-    ));
+            if old.id == new.id);
 }
 
 #[test]

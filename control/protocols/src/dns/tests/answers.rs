@@ -149,7 +149,7 @@ fn invalid_queries_get_an_error_code_and_stray_responses_get_no_reply() {
     }
     let bytes = valid_query.to_vec().unwrap();
     assert_eq!(parse_error(&bytes[..11]), InvalidQuery::Noise);
-    assert!(matches!(parse_error(&bytes[..15]), InvalidQuery::Refused(_)));
+    std::assert_matches!(parse_error(&bytes[..15]), InvalidQuery::Refused(_));
     assert_eq!(parse_error(&valid_query.into_response().to_vec().unwrap()), InvalidQuery::Noise);
 }
 

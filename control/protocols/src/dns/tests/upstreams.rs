@@ -138,7 +138,7 @@ fn cache_lifetime_is_the_record_ttl_but_shorter_for_a_fallback_upstream() {
         if has_failed {
             lookup.forwarder.fail(1, 0);
         }
-        assert!(matches!(lookup.respond(upstream, code), Over(..)));
+        std::assert_matches!(lookup.respond(upstream, code), Over(..));
         assert_eq!(lookup.cached_seconds(), seconds, "{case:?}");
     }
 }
@@ -148,7 +148,7 @@ fn negative_response_without_an_soa_record_is_not_cached() {
     let mut lookup = Lookup::new(2);
     let mut nxdomain = response(lookup.query_to(0), NXDomain);
     nxdomain.authorities.clear();
-    assert!(matches!(lookup.receive(0, &nxdomain), Over(..)));
+    std::assert_matches!(lookup.receive(0, &nxdomain), Over(..));
     assert_eq!(lookup.cached_seconds(), 0);
 }
 
@@ -159,7 +159,7 @@ fn truncated_response_is_retried_over_tcp() {
     let full_response = reply.to_vec().unwrap();
     reply.metadata.truncation = true;
     assert_eq!(lookup.receive(0, &reply), Truncated);
-    assert!(matches!(lookup.forwarder.hear(1, 0, (&full_response, true), ONE_SECOND), Over(..)));
+    std::assert_matches!(lookup.forwarder.hear(1, 0, (&full_response, true), ONE_SECOND), Over(..));
 }
 
 /// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures
@@ -175,7 +175,7 @@ fn query_is_retried_without_edns_if_the_upstream_rejects_edns() {
         lookup.awaited_upstreams(2000);
         assert_eq!([0, 1].map(|upstream| lookup.query_to(upstream).edns.is_some()), [false, true]);
         assert_eq!(lookup.respond(1, code), Useless, "an error with EDNS is a real failure");
-        assert!(matches!(lookup.respond(0, NoError), Over(..)));
+        std::assert_matches!(lookup.respond(0, NoError), Over(..));
     }
 }
 
@@ -200,7 +200,7 @@ fn slow_upstream_can_still_answer_after_failover_to_the_next() {
     assert_eq!(lookup.awaited_upstreams(1500), [0, 1]);
     assert_eq!(lookup.awaited_upstreams(2999), [0, 1]);
     assert_eq!(lookup.awaited_upstreams(3000), [0, 1, 2]);
-    assert!(matches!(lookup.respond(0, NoError), Over(..)));
+    std::assert_matches!(lookup.respond(0, NoError), Over(..));
 }
 
 #[test]

@@ -90,7 +90,7 @@ fn ipv6_fragment_gets_an_icmp_parameter_problem() {
     let replies = rig.exchange(&frames::fragment_v6(&[128, 0, 0, 0, 0, 7, 0, 1]));
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
-    assert!(matches!(icmp.icmp_type(), Icmpv6Type::ParameterProblem(_)));
+    std::assert_matches!(icmp.icmp_type(), Icmpv6Type::ParameterProblem(_));
 }
 
 #[test]

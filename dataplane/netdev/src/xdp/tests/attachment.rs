@@ -282,7 +282,7 @@ fn detach_succeeds_after_the_device_is_deleted() {
         program.detach().unwrap();
         assert!(fixture.pin_names().is_empty());
         let error = Program::load(&pins, fixture.ifindex).unwrap_err();
-        assert!(matches!(error, Error::NoDevice(index) if index == fixture.ifindex));
+        std::assert_matches!(error, Error::NoDevice(index) if index == fixture.ifindex);
     });
 }
 
@@ -293,7 +293,7 @@ fn loopback_falls_back_to_skb_mode_and_the_catch_all_program_rejects_rules() {
         let (mut program, attached) = load_and_attach(&pins, 1);
         assert_eq!(attached, Attached { mode: Mode::Skb, adoption: Adoption::New });
         let error = program.set_rules([MAC_RULE]).unwrap_err();
-        assert!(matches!(error, Error::TakesEverything { device } if device == "lo"));
+        std::assert_matches!(error, Error::TakesEverything { device } if device == "lo");
         program.detach().unwrap();
         let mut program = Program::load(&pins, 1).unwrap();
         let error = program.attach(Some(Mode::Driver)).unwrap_err();

@@ -79,7 +79,7 @@ fn forged_revision_stops_no_leader_and_no_start_of_a_sole_manager() {
     let (directory, address) = (forger.directory.path(), manager.node_info(213).address);
     let revision = Revision { general: forger.view.revision, ..Revision::default() };
     let poll = call_as_member::<Option<Update>>(directory, address, VIEW_PATH, &revision);
-    assert!(matches!(poll, Err(RpcError::Elsewhere(None))), "{poll:?}");
+    std::assert_matches!(poll, Err(RpcError::Elsewhere(None)));
     manager.allocate(create("web")).unwrap();
     manager.restart().allocate(create("db")).unwrap();
 }

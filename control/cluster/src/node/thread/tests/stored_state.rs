@@ -99,5 +99,5 @@ fn managers_reject_oversized_allocation_requests() {
     send_batch(vec![publish(None, "web", "web")]).unwrap();
     manager.wait_for_view("only the valid request", |view| view.publishing.iter().eq(["web"]));
     let result = manager.allocate(publish(None, "web", &"x".repeat(67)));
-    assert!(matches!(result, Err(GrantError::Refused(AllocError::TooMuch))), "{result:?}");
+    std::assert_matches!(result, Err(GrantError::Refused(AllocError::TooMuch)));
 }
