@@ -108,6 +108,8 @@ pub struct Election {
     fitter_since: Option<Instant>,
     grace_end: Instant,
     last_poll: Instant,
+    /// When this host last held the address, or probed for it.
+    last_claimed: Instant,
     pending_stage: Option<Stage>,
     announces: bool,
     /// While this host's neighbours may have its MAC address: when it may next ask the holder for an
@@ -145,6 +147,7 @@ impl Election {
             fitter_since: None,
             grace_end: now,
             last_poll: now,
+            last_claimed: now,
             pending_stage: None,
             announces: false,
             next_resignation: is_in_service.then_some(now),
@@ -221,7 +224,8 @@ impl Election {
     /// Handles ARP or neighbour discovery by which another machine says that it has the address.
     /// `is_member` if that machine has sent claims.
     pub fn on_owner(&mut self, mac: [u8; 6], is_member: bool, now: Instant) {
-        if is_member && !self.is_held() {
+        // An earlier frame may have crossed this host's announcement, or answer only its probe.
+        if is_member && !self.is_held() && now >= self.last_claimed + PROBE_INTERVAL {
             self.next_resignation = None;
         }
         match self.state {
@@ -254,6 +258,9 @@ impl Election {
             }
             State::Standby { .. } if should_preempt => stage = Some(self.hold(now)),
             _ => {}
+        }
+        if self.is_claimed() {
+            self.last_claimed = now;
         }
         let announces = std::mem::take(&mut self.announces) && self.is_held();
         Actions { claim: stage.map(|stage| self.claim(stage, now)), probes, announces }
