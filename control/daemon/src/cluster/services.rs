@@ -242,9 +242,7 @@ impl SharedState {
         if network.vni.is_none() || self.view.members.is_empty() {
             return Ok(());
         }
-        let mut others =
-            model.services_of(network.id).filter(|other| other.spec.name != service.name);
-        let sharer = others.find(|other| other.vips.iter().any(|vip| service.vips.contains(vip)));
+        let sharer = vip_sharer(model, service);
         if let Some(other) = sharer
             && self.tenant_of(local, &other.spec) != self.tenant_of(local, service)
         {
@@ -286,6 +284,18 @@ impl SharedState {
         }
         Ok(())
     }
+}
+
+/// Another service that has one of this service's VIPs.
+fn vip_sharer<'m>(
+    model: &'m Model,
+    service: &ServiceConfig,
+) -> Option<&'m model::objects::Service> {
+    let network = model.networks.get(&service.network)?;
+    let mut others = model.services_of(network.id).filter(|other| other.spec.name != service.name);
+    others
+        .find(|other| other.vips.iter().any(|vip| service.vips.contains(vip)))
+        .map(|other| &**other)
 }
 
 impl RemoteServices {
@@ -350,7 +360,10 @@ impl RemoteServices {
                 let Some(service) = self.host_ports.localize(local.model(), service) else {
                     return (!self.applied.contains_key(name)).then_some(());
                 };
-                if local.switch.loses_ports(&service) {
+                // Only the full resolution knows who may share a VIP.
+                if local.switch.loses_ports(&service)
+                    || vip_sharer(local.model(), &service).is_some()
+                {
                     return None;
                 }
                 self.put_service(local, state, service).ok()

@@ -247,14 +247,15 @@ fn vip_is_shared_only_at_protocol_6_and_with_no_other_worker() {
     first.patch(Kind::Service, "site", round_robin);
     first.add(Kind::Service, service("mail", 25));
     replicate(&mut second, 1, &first);
-    assert_eq!(service_rows(&second).len(), 2);
+    let shared = ["mail host-1 10.9.0.200", "site host-1 10.9.0.200"];
+    assert_eq!(service_rows(&second), shared);
 
     assert_refused(second.daemon.create(Kind::Service, service("rogue", 443)), "its own services");
     second.set_records(
         3,
         [Item::Service(records::Service { vni: 5000, body: service("rogue", 443) })],
     );
-    assert_eq!(service_rows(&second).len(), 2);
+    assert_eq!(service_rows(&second), shared);
     assert_eq!(second.daemon.cluster.services.exclusions().len(), 1);
 }
 
