@@ -164,7 +164,8 @@ fn podman_reserves_published_ports_in_all_networks() {
         "printf '%s\\n' '# Otherwise Podman binds the ports that heddle is to publish.' \
          'enable_port_reservation = false' >> {DROP_IN} && heddle upgrade"
     ));
-    assert_eq!(podman.run(&format!("cat {DROP_IN}")), written);
+    // The new daemon updates the file after the old one has exited, and before it answers.
+    assert_eq!(podman.run(&format!("heddle show ports > /dev/null && cat {DROP_IN}")), written);
 
     podman.create_network("net", "");
     podman.run("podman network create --disable-dns own && echo host > /tmp/index.html");

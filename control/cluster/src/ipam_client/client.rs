@@ -137,6 +137,7 @@ impl<T: AllocTransport> AllocClient<T> {
             self.send_pending(&mut sequencer).await;
             let next_grant_resync = self.next_grant_resync;
             operation = tokio::select! {
+                biased;
                 () = sleep_until(next_grant_resync.unwrap_or_else(Instant::now)), if next_grant_resync.is_some() => {
                     (AllocRequest::Review, discarding_sender())
                 }

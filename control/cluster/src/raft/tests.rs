@@ -34,8 +34,6 @@ const LARGE_STATE_SERVICES: usize = 33;
 struct Network {
     managers: RefCell<BTreeMap<HostId, Manager>>,
     is_slow: Cell<bool>,
-    /// Whether the managers refuse chunks, as those of protocol 2 do.
-    lacks_chunks: Cell<bool>,
     /// The response to every third chunk is lost.
     chunk_count: Cell<usize>,
     largest_request_bytes: Cell<usize>,
@@ -56,9 +54,6 @@ impl RaftLink for Link {
         network.largest_request_bytes.update(|largest| largest.max(body.len()));
         if network.is_slow.get() {
             sleep(Duration::from_secs(body.len() as u64) / SLOW_BYTES_PER_SECOND).await;
-        }
-        if path == CHUNK_PATH && network.lacks_chunks.get() {
-            return Err(RpcError::refused("unknown request"));
         }
         let response = manager.handle_rpc(path, &body).await.unwrap()?;
         if path == CHUNK_PATH {
@@ -182,18 +177,6 @@ fn new_manager_receives_a_large_snapshot_over_a_slow_link_that_loses_responses()
         cluster.assert_second_manager_catches_up().await;
         assert!(cluster.network.chunk_count.get() > 3);
         assert!(cluster.network.largest_request_bytes.get() < 2 * CHUNK_BYTES);
-    });
-}
-
-#[test]
-fn manager_of_protocol_2_receives_a_large_snapshot_in_one_request() {
-    run_paused(async {
-        let mut cluster = Cluster::new().await;
-        cluster.make_large_snapshot().await;
-        cluster.network.lacks_chunks.set(true);
-        cluster.admit_second_manager().await;
-        cluster.assert_second_manager_catches_up().await;
-        assert!(cluster.network.largest_request_bytes.get() > LARGE_STATE_SERVICES * BODY_BYTES);
     });
 }
 

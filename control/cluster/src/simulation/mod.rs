@@ -14,6 +14,7 @@ mod invariants;
 mod linearizability;
 mod model;
 mod scale;
+pub(crate) mod watch;
 mod world;
 
 use std::collections::BTreeMap;

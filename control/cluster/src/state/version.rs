@@ -188,7 +188,12 @@ mod tests {
     fn is_superset(new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(old)) => {
-                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| is_superset(new, old)))
+                // No version has read a snapshot's ID, which openraft now leaves empty.
+                let is_kept =
+                    |key: &str| key == "snapshot_id" && new.get(key).is_some_and(Value::is_string);
+                old.iter().all(|(key, old)| {
+                    is_kept(key) || new.get(key).is_some_and(|new| is_superset(new, old))
+                })
             }
             (Value::Array(new), Value::Array(old)) => {
                 new.len() == old.len()

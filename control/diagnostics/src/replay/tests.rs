@@ -338,7 +338,7 @@ fn invalid_inputs_give_specific_errors() {
     let truncated = replay.dir.path().join("snapped.pcap");
     let mut pcap = to_pcap(corpus()[..2].iter());
     let second_original_length = pcap.len() - corpus()[1].2.len() - 4;
-    pcap[second_original_length] = 1;
+    pcap[second_original_length..][..4].copy_from_slice(&(1_u32 << 24).to_ne_bytes());
     std::fs::write(&truncated, pcap).unwrap();
     replay.options.inputs[0].file = truncated.clone();
     let error = run_error(&replay.options);

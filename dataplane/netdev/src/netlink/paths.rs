@@ -79,8 +79,8 @@ impl AsFd for Monitor {
 }
 
 impl Changes {
-    /// Records the changes in a netlink datagram. A message that cannot be decoded, such as
-    /// `RTM_NEWNEXTHOP` or `RTM_DELNEXTHOP`, marks every route as possibly changed.
+    /// Records the changes in a netlink datagram. A message that cannot be decoded or has an unknown
+    /// type, such as `RTM_NEWNEXTHOP`, marks every route as possibly changed.
     fn record_events(&mut self, datagram: &[u8]) {
         for message in decode_messages(datagram) {
             match message {
@@ -105,7 +105,7 @@ impl Changes {
                 Some(prefix) => drop(self.routes.insert(prefix)),
                 None => self.any_route = true,
             },
-            NewRule(_) | DelRule(_) | DelAddress(_) => self.any_route = true,
+            NewRule(_) | DelRule(_) | DelAddress(_) | Other(_) => self.any_route = true,
             _ => {}
         }
     }

@@ -42,9 +42,8 @@ impl Netlink {
 }
 
 fn parse_options(attribute: &TcAttribute) -> Option<TokenBucket> {
-    let TcAttribute::Options(options) = attribute else { return None };
-    // The library returns the options of a kind that it does not know as one attribute.
-    let options = options.first()?;
+    // The library leaves the options of a kind that it does not know undecoded.
+    let options = Some(attribute).filter(|attribute| attribute.kind() == libc::TCA_OPTIONS)?;
     let mut bytes = Vec::new();
     options.emit_value(&mut EmitWriter::new(&mut bytes)).ok()?;
     let parameters = Attributes(&bytes).bytes(TCA_TBF_PARMS)?;

@@ -65,6 +65,8 @@ impl<W: Write> Capture<W> {
         let header = PcapHeader {
             ts_resolution: PcapTsResolution::NanoSecond,
             snaplen: SNAPLEN,
+            // A replay writes the same bytes on every machine.
+            endianness: pcap_file::Endianness::Big,
             ..PcapHeader::default()
         };
         let writer = PcapWriter::with_header(writer, header).map_err(to_io_error)?;
@@ -122,7 +124,7 @@ impl<W: Write + Send> Port for Capture<W> {
 
 fn to_io_error(error: PcapWriteError) -> io::Error {
     match error {
-        PcapWriteError::Io(error) => error,
+        PcapWriteError::Io(error) | PcapWriteError::FieldWriteFailed(_, error) => error,
         other => io::Error::other(other),
     }
 }
