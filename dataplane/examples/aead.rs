@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Err(format!("can't run on core {core_id}").into());
     }
     let started = Instant::now();
-    println!("chosen: {}, in {:?}", Implementation::chosen(), started.elapsed());
+    println!("fastest: {}, in {:?}", Implementation::fastest(), started.elapsed());
     println!("{:<18} {:<8} {:>6} {:>6} {:>6}", "cipher", "back-end", "bytes", "seal", "open");
     for cipher in Cipher::ALL {
         for length in PACKET_LENGTHS {

@@ -19,7 +19,7 @@
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |
 //! | `port/vhost_user/memory.rs` | maps a guest's memory; the SIGBUS handler | its bytes are only copied or atomics, within a region that is mapped until drop |
 //! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
-//! | `aead/gcm` | AES-GCM with AES-NI or VAES instructions | a key exists only if the processor has them |
+//! | `aead/ipsec_mb.rs` | loads and calls Intel's IPsec library | only versions with known layouts are used; buffers have their stated lengths |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |
 //! | `entropy.rs` | the processor's random numbers, and getrandom(2) | the instruction is detected first; the buffer outlives the call |
 //! | `socket_activation.rs` | takes the descriptors that systemd passes | each is taken once, and only if the process inherited it |

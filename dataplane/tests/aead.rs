@@ -23,19 +23,16 @@ fn test_key((backend, cipher): (Implementation, Cipher)) -> Key {
     Key::with(backend, cipher, &[7; 32][..cipher.key_length()], [1, 2, 3, 4]).unwrap()
 }
 
-/// heddle's own code must pass the self-test wherever the processor supports it.
+/// The tests' packages include Intel's library.
 #[test]
 fn every_backend_that_the_cpu_supports_passes_its_self_test() {
     assert!(BACKENDS.contains(&Implementation::AwsLc));
+    assert!(BACKENDS.contains(&Implementation::fastest()));
     #[cfg(target_arch = "x86_64")]
     assert_eq!(
-        BACKENDS.contains(&Implementation::Vaes),
-        is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vaes")
-    );
-    #[cfg(target_arch = "x86_64")]
-    assert_eq!(
-        BACKENDS.contains(&Implementation::AesNi),
-        is_x86_feature_detected!("avx") && is_x86_feature_detected!("aes")
+        BACKENDS.contains(&Implementation::IpsecMb),
+        is_x86_feature_detected!("avx") && is_x86_feature_detected!("aes"),
+        "install libipsec-mb-dev"
     );
 }
 

@@ -20,6 +20,9 @@ License: MIT OR Apache-2.0
 Requires(post): /usr/sbin/groupadd
 Requires(postun): coreutils findutils
 Recommends: nftables
+%ifarch x86_64
+Recommends: intel-ipsec-mb
+%endif
 
 %description
 %include %{_topdir}/description

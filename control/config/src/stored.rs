@@ -5,11 +5,12 @@
 use crate::Configuration;
 use crate::document::{Entry, Node, Value};
 
-/// Each retired key, with its table and the reason why it has no effect.
-const RETIRED_KEYS: [(&str, &str, &str); 3] = [
-    ("host", "defaults", "there is one set of defaults"),
-    ("host", "await_first_check", "a backend always waits for its first health check"),
-    ("underlay", "masquerade", "egress always goes through the host's kernel"),
+/// Each retired key, with its table, its value if the others remain, and why it has no effect.
+const RETIRED_KEYS: [(&str, &str, Option<&str>, &str); 4] = [
+    ("host", "defaults", None, "there is one set of defaults"),
+    ("host", "await_first_check", None, "a backend always waits for its first health check"),
+    ("host", "crypto", Some("heddle"), "libraries have replaced heddle's own AES-GCM"),
+    ("underlay", "masquerade", None, "egress always goes through the host's kernel"),
 ];
 
 /// What [`migrate`] has taken out of a document.
@@ -24,12 +25,16 @@ pub(crate) struct Retired {
 /// Removes the retired keys from the document of `text`, and adds the keys that replace them.
 pub(crate) fn migrate(root: &mut Node, text: &str) -> Retired {
     let mut retired = Retired::default();
-    for (table, key, reason) in RETIRED_KEYS {
+    for (table, key, value, reason) in RETIRED_KEYS {
         let Some(entries) = entries_of(root, table) else { continue };
-        let Some(index) = entries.iter().position(|entry| entry.key == key) else { continue };
+        let is_retired =
+            |entry: &Entry| entry.key == key && (value.is_none() || entry.node.as_str() == value);
+        let Some(index) = entries.iter().position(is_retired) else { continue };
         let entry = entries.remove(index);
         let line = text[..entry.key_span.start].matches('\n').count() + 1;
-        let mut note = format!("line {line} can go: `{table}.{key}` is retired, since {reason}");
+        let value = value.map_or_else(String::new, |value| format!(" = {value:?}"));
+        let mut note =
+            format!("line {line} can go: `{table}.{key}{value}` is retired, since {reason}");
         if key == "defaults" {
             retired.defaults = entry.node.as_str().map(str::to_owned);
             if keep_last_drop_as_policy(entries, entry) {
@@ -121,6 +126,8 @@ mod tests {
         let lines = Vec::from_iter(file.retired_lines().iter().map(|note| &note[..13]));
         assert_eq!(lines, ["line 3 can go", "line 4 can go"]);
         assert_eq!(parse("[underlay]\nmasquerade = true"), parse("[underlay]"));
+        assert_eq!(parse("crypto = 'heddle'"), parse(""));
+        assert_ne!(parse("crypto = 'aws-lc'"), parse(""));
     }
 
     #[test]

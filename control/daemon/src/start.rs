@@ -168,14 +168,14 @@ fn load_config(path: &Path) -> Result<Configuration, Error> {
 }
 
 fn select_ciphers(crypto: Crypto) {
-    if crypto == Crypto::Heddle {
-        match Implementation::usable().find(|found| *found != Implementation::AwsLc) {
-            Some(own) => own.choose(),
-            None => tracing::warn!(
-                "`crypto = \"heddle\"` has no effect: the processor lacks AES-NI or AVX, or the \
-                 self-test failed"
-            ),
-        }
+    match crypto {
+        Crypto::Auto => Implementation::fastest().choose(),
+        Crypto::AwsLc => Implementation::AwsLc.choose(),
+        Crypto::IpsecMb if Implementation::IpsecMb.is_usable() => Implementation::IpsecMb.choose(),
+        Crypto::IpsecMb => tracing::warn!(
+            "`crypto = \"ipsec-mb\"` has no effect: no tested version of libIPSec_MB is installed, \
+             the processor lacks AES-NI or AVX, or the self-test failed"
+        ),
     }
     tracing::info!(implementation = %Implementation::chosen(), "ESP ciphers selected");
 }

@@ -1,8 +1,9 @@
-//! Checks the host's devices, its IP forwarding sysctls, and that it has a route to each network's
-//! subnets.
+//! Checks the host's devices, its IP forwarding sysctls, its cipher library, and that it has a route
+//! to each network's subnets.
 
 use std::fs;
 
+use dataplane::aead::Implementation;
 use hostnet::firewall::{disabled_ipv4_forwarding, shell_word};
 use netdev::netlink::Netlink;
 
@@ -98,4 +99,16 @@ pub(crate) fn check_subnets(setup: &Setup) -> Vec<Check> {
         check.problem(is_failure, reasons.join("; "), fix)
     };
     setup.networks.iter().filter(|network| network.includes_host).map(check_network).collect()
+}
+
+/// Says which library `crypto = "auto"` selects at a start, if the host encrypts.
+pub(crate) fn check_cipher_library(setup: &Setup) -> Option<Check> {
+    setup.peers.iter().find(|peer| peer.is_encrypted)?;
+    let check = Check::new("cipher", "library");
+    Some(match Implementation::lacks_faster_library() {
+        true => check
+            .ok("the fastest installed is aws-lc. Intel's IPsec library (libipsec-mb2 or \
+             intel-ipsec-mb) would encrypt small packets about twice as fast"),
+        false => check.ok(format!("the fastest is {}", Implementation::fastest())),
+    })
 }

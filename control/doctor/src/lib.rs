@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `setup`, `report` | the input and the output |
 //! | `kernel` | privileges and kernel features |
-//! | `host` | devices, IP forwarding and subnets |
+//! | `host` | devices, IP forwarding, subnets and the cipher library |
 //! | `cards` | the settings that can limit a card's packet rate |
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
@@ -101,6 +101,7 @@ pub fn run_without_probes(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         firewall::check(setup, daemon),
         ports,
         host::check_subnets(setup),
+        Vec::from_iter(host::check_cipher_library(setup)),
     ];
     check_groups.concat()
 }

@@ -113,7 +113,7 @@ pub(super) struct Compare {
     /// Default: a new one.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// heddle's AES-GCM in the tables vpp and pipeline: vaes, aes-ni or aws-lc. Default: aws-lc.
+    /// heddle's AES-GCM in the tables vpp and pipeline: ipsec-mb or aws-lc. Default: the faster.
     #[arg(long, value_name = "NAME", value_parser = parse_crypto)]
     crypto: Option<Implementation>,
     /// In the table esp, report instructions. Only for a guest of `qemu -icount shift=0`, whose
@@ -154,7 +154,7 @@ fn parse_table_name(name: &str) -> Result<String, String> {
 fn parse_crypto(name: &str) -> Result<Implementation, String> {
     Implementation::usable().find(|found| found.to_string() == name).ok_or_else(|| {
         let names: Vec<_> = Implementation::usable().map(|found| found.to_string()).collect();
-        format!("this processor supports {}", names.join(", "))
+        format!("this host has {}", names.join(", "))
     })
 }
 
@@ -259,9 +259,7 @@ pub(super) fn run_pipeline(arguments: Pipeline) -> Result<(), Failure> {
 pub(super) fn run_compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
     let Compare { tables, binary, quick, pairs, rows, seed, crypto, icount, output } = arguments;
-    if let Some(implementation) = crypto {
-        implementation.choose();
-    }
+    crypto.unwrap_or_else(Implementation::fastest).choose();
     let options =
         compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
     let mut selection = compare::Selection {

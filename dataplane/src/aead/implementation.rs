@@ -2,8 +2,7 @@
 
 use std::sync::OnceLock;
 
-#[cfg(target_arch = "x86_64")]
-use super::gcm;
+use super::ipsec_mb::{self, Library};
 use super::known_answers::VECTORS;
 use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};
 
@@ -15,34 +14,27 @@ pub enum Implementation {
     /// AWS-LC: all ciphers, on all processors.
     #[display("aws-lc")]
     AwsLc,
-    /// heddle's own AES-GCM, on processors with VAES.
-    #[cfg(target_arch = "x86_64")]
-    #[display("vaes")]
-    Vaes,
-    /// heddle's own AES-GCM, on processors with AES-NI and AVX.
-    #[cfg(target_arch = "x86_64")]
-    #[display("aes-ni")]
-    AesNi,
+    /// Intel's IPsec library: AES-GCM on x86-64, if the host has the library.
+    #[display("ipsec-mb")]
+    IpsecMb,
 }
 
 impl Implementation {
-    const BY_SPEED: &[Self] = &[
-        #[cfg(target_arch = "x86_64")]
-        Self::Vaes,
-        #[cfg(target_arch = "x86_64")]
-        Self::AesNi,
-        Self::AwsLc,
-    ];
-
-    /// The implementations that this processor supports and that pass the self-test, the fastest
-    /// first. The test uses published vectors, compares with AWS-LC at many lengths, and takes less
-    /// than a millisecond.
+    /// The implementations that this host has and that pass the self-test. The test uses published
+    /// vectors, compares with AWS-LC at many lengths, and takes about a millisecond.
     pub fn usable() -> impl Iterator<Item = Self> {
-        Self::supported().filter(|implementation| implementation.passes_self_test())
+        [Self::AwsLc, Self::IpsecMb].into_iter().filter(|found| found.is_usable())
     }
 
-    pub(super) fn supported() -> impl Iterator<Item = Self> {
-        Self::BY_SPEED.iter().copied().filter(|implementation| implementation.is_supported())
+    /// The fastest of the [usable](Self::usable) implementations.
+    pub fn fastest() -> Self {
+        let is_library = Library::is_faster(Library::get()) && Self::IpsecMb.is_usable();
+        if is_library { Self::IpsecMb } else { Self::AwsLc }
+    }
+
+    /// Whether installing Intel's library, or a newer version, would make AES-GCM faster.
+    pub fn lacks_faster_library() -> bool {
+        Library::is_faster(None) && Self::fastest() == Self::AwsLc
     }
 
     /// The implementation for new keys: AWS-LC, unless the process has [selected](Self::choose)
@@ -57,8 +49,9 @@ impl Implementation {
         CHOSEN.get_or_init(|| self);
     }
 
-    fn is_supported(self) -> bool {
-        self.test_key(Cipher::Aes128Gcm).implementation() == self
+    /// Whether this host has the implementation, and it passes the self-test.
+    pub fn is_usable(self) -> bool {
+        self.test_key(Cipher::Aes128Gcm).implementation() == self && self.passes_self_test()
     }
 
     fn passes_self_test(self) -> bool {
@@ -67,8 +60,8 @@ impl Implementation {
     }
 
     /// Whether this implementation produces the same ciphertext as AWS-LC, and decrypts it again.
-    /// The test lengths cover every remainder of the 16-block main loop, and several iterations of
-    /// that loop.
+    /// The test lengths cover every remainder of a main loop of 48 blocks, which is the longest, and
+    /// a full-size packet.
     fn matches_aws_lc(self, cipher: Cipher) -> bool {
         const LONG_TEXT_LEN: usize = 1420;
         let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));
@@ -76,7 +69,7 @@ impl Implementation {
             return true;
         }
         let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG_TEXT_LEN]);
-        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG_TEXT_LEN]).all(|length| {
+        (0..=48 * 16 + 1).chain([992, 993, LONG_TEXT_LEN]).all(|length| {
             let (mut text, mut expected) = (plaintext, plaintext);
             let icv = key.seal(iv, &aad, &mut text[..length]);
             icv == reference.seal(iv, &aad, &mut expected[..length])
@@ -104,22 +97,16 @@ pub(super) trait AeadOperations {
 /// An expanded key of any implementation.
 pub(super) enum ExpandedKey {
     AwsLc(aws_lc::ExpandedKey),
-    #[cfg(target_arch = "x86_64")]
-    Vaes(gcm::ExpandedKey<true>),
-    #[cfg(target_arch = "x86_64")]
-    AesNi(gcm::ExpandedKey<false>),
+    IpsecMb(ipsec_mb::ExpandedKey),
 }
 
 impl ExpandedKey {
-    /// Falls back to AWS-LC if `implementation` does not support the cipher or the processor.
+    /// Falls back to AWS-LC if `implementation` is absent or lacks the cipher.
     /// `None` if the key length is wrong.
     pub(super) fn new(implementation: Implementation, cipher: Cipher, key: &[u8]) -> Option<Self> {
         match implementation {
-            #[cfg(target_arch = "x86_64")]
-            Implementation::Vaes => gcm::ExpandedKey::new(cipher, key).map(Self::Vaes),
-            #[cfg(target_arch = "x86_64")]
-            Implementation::AesNi => gcm::ExpandedKey::new(cipher, key).map(Self::AesNi),
-            _ => None,
+            Implementation::IpsecMb => ipsec_mb::ExpandedKey::new(cipher, key).map(Self::IpsecMb),
+            Implementation::AwsLc => None,
         }
         .or_else(|| aws_lc::ExpandedKey::new(cipher, key).map(Self::AwsLc))
     }
@@ -127,10 +114,7 @@ impl ExpandedKey {
     pub(super) fn implementation(&self) -> Implementation {
         match self {
             Self::AwsLc(_) => Implementation::AwsLc,
-            #[cfg(target_arch = "x86_64")]
-            Self::Vaes(_) => Implementation::Vaes,
-            #[cfg(target_arch = "x86_64")]
-            Self::AesNi(_) => Implementation::AesNi,
+            Self::IpsecMb(_) => Implementation::IpsecMb,
         }
     }
 
@@ -138,10 +122,7 @@ impl ExpandedKey {
     pub(super) fn operations(&self) -> &dyn AeadOperations {
         match self {
             Self::AwsLc(key) => key,
-            #[cfg(target_arch = "x86_64")]
-            Self::Vaes(key) => key,
-            #[cfg(target_arch = "x86_64")]
-            Self::AesNi(key) => key,
+            Self::IpsecMb(key) => key,
         }
     }
 }

@@ -8,8 +8,8 @@
 //! change a key, allocate, lock or make a system call, except that AWS-LC allocates a thread's
 //! error queue at the first packet that fails authentication there.
 //!
-//! Keys use AWS-LC, unless the process [selects](Implementation::choose) heddle's own AES-GCM for
-//! x86-64. A packet that fails authentication is wiped.
+//! Keys use AWS-LC, unless the process [selects](Implementation::choose) Intel's IPsec library for
+//! AES-GCM. A packet that fails authentication is wiped.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,9 +23,8 @@ use implementation::ExpandedKey;
 pub use implementation::Implementation;
 
 mod aws_lc;
-#[cfg(target_arch = "x86_64")]
-mod gcm;
 mod implementation;
+mod ipsec_mb;
 mod known_answers;
 
 /// Length of an integrity check value, in bytes: the longest that RFC 4106 has.

@@ -11,7 +11,7 @@ use crate::lab::underlay::Underlay;
 use crate::lab::{Result, vxlan};
 
 const WITHOUT_POLLING: &str = "heddle, without polling";
-const OWN_CIPHER: &str = "heddle, with its own cipher";
+const WITH_AWS_LC: &str = "heddle, with AWS-LC";
 
 /// Each workload, with the name of its cost when instructions are counted.
 const WORKLOADS: [(SocketWorkload, &str); 3] = [
@@ -39,7 +39,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     let systems = [
         (HEDDLE, start(HostKind::Heddle, Some(Encryption::Agreed))?),
         (WITHOUT_POLLING, start_with("busy_poll = false\n")?),
-        (OWN_CIPHER, start_with("crypto = \"heddle\"\n")?),
+        (WITH_AWS_LC, start_with("crypto = \"aws-lc\"\n")?),
         (KERNEL_ESP, kernel),
         (KERNEL_VXLAN, start(HostKind::Kernel, None)?),
     ];

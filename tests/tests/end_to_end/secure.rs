@@ -240,13 +240,17 @@ fn cleartext_for_an_encrypted_network_is_dropped() {
 }
 
 #[test]
-fn heddles_own_cipher_works_with_a_peer_that_has_the_default() {
+#[cfg(target_arch = "x86_64")]
+fn intels_library_works_with_a_peer_that_has_aws_lc() {
     let mut testbed = start_rotating(V4, "udp", "12h");
-    testbed.edit_config(0, |text| text.replacen("[host]\n", "[host]\ncrypto = \"heddle\"\n", 1));
-    testbed.upgrade(0);
+    let libraries = [(0, Implementation::IpsecMb), (1, Implementation::AwsLc)];
+    for (host, library) in libraries {
+        let key = format!("[host]\ncrypto = \"{library}\"\n");
+        testbed.edit_config(host, |text| text.replacen("[host]\n", &key, 1));
+        testbed.upgrade(host);
+    }
     check_esp_traffic(&testbed, 0);
-    let fastest = Implementation::usable().next().unwrap();
-    for (host, expected) in [(0, fastest), (1, Implementation::AwsLc)] {
+    for (host, expected) in libraries {
         let log = testbed.log_of(testbed.host(host));
         let line = log.lines().rfind(|line| line.contains("ESP ciphers selected")).unwrap();
         assert!(line.ends_with(&format!("implementation={expected}")), "{line}");
@@ -254,13 +258,13 @@ fn heddles_own_cipher_works_with_a_peer_that_has_the_default() {
 }
 
 #[test]
-fn the_crypto_setting_selects_aws_lc() {
+fn a_file_that_selects_heddles_retired_cipher_starts_with_the_fastest_library() {
     let testbed = Testbed::<Lan<2>>::lan();
     let host = &testbed.hosts[0];
     host.run("mkdir /etc/heddle");
-    host.run(r#"printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#);
+    host.run(r#"printf '[host]\ncrypto = "heddle"\n' > /etc/heddle/heddle.toml"#);
     host.start_heddle();
-    host.run("grep implementation=aws-lc /var/log/heddle");
+    host.run(&format!("grep implementation={} /var/log/heddle", Implementation::fastest()));
 }
 
 #[test]

@@ -86,12 +86,12 @@ pub enum Offload {
 /// The implementation of ESP's ciphers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crypto {
-    /// heddle's choice, which is AWS-LC.
+    /// The fastest that the host has.
     Auto,
     /// AWS-LC.
     AwsLc,
-    /// heddle's own AES-GCM, if the processor supports it.
-    Heddle,
+    /// Intel's IPsec library for AES-GCM.
+    IpsecMb,
 }
 
 /// The cores that workers are pinned to.
@@ -167,8 +167,8 @@ keys! {
     /// The workers have [their cores to themselves](devices.md#queues-and-workers), and poll a port
     /// until it has been idle for a second. That lowers the latency, and takes the whole core.
     dedicated_cores: bool = BOOLEAN, default: false;
-    /// Implementation of ESP's ciphers. auto is AWS-LC. heddle is [heddle's own
-    /// AES-GCM](../../SECURITY.md#cryptography), for processors with AES-NI and AVX.
+    /// [The library for AES-GCM](encryption.md#cipher-libraries) in ESP. auto is Intel's IPsec
+    /// library where that is installed and faster, and otherwise AWS-LC.
     crypto: Crypto = CRYPTO_FORMAT, default: "auto", restart: host.crypto;
     /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,
     /// workers forward every packet.
@@ -180,7 +180,7 @@ keys! {
 }
 
 const CRYPTO_FORMAT: Format<Crypto> =
-    choice!("auto" => Crypto::Auto, "aws-lc" => Crypto::AwsLc, "heddle" => Crypto::Heddle);
+    choice!("auto" => Crypto::Auto, "aws-lc" => Crypto::AwsLc, "ipsec-mb" => Crypto::IpsecMb);
 
 const WORKERS_FORMAT: Format<Workers> =
     Format::new(Shape::AnyOf(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]), parse_workers);
