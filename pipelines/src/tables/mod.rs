@@ -33,6 +33,7 @@ pub mod snat;
 pub mod static_fdb;
 pub mod trunk;
 pub mod tunnels;
+mod usage;
 
 use std::sync::Arc;
 

@@ -332,9 +332,7 @@ impl TestSwitch {
         }
         self.now = Nanos(self.now.0.wrapping_add(u64::from(seconds) * Nanos::SECOND.0));
         let (tables, tick) = (self.tables.current(), self.now.tick());
-        let expired_entries = self
-            .sweeper
-            .sweep(self.sweeper.buckets(), |row| tables.is_learned_mac_valid(row, tick));
+        let expired_entries = self.sweeper.sweep(|row| tables.is_learned_mac_valid(row, tick));
         let generation = self.tables.advance();
         self.engine.pipeline().begin(self.now);
         assert!(self.tables.quiesced(generation), "the worker is between two batches");

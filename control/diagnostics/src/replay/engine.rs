@@ -204,9 +204,7 @@ impl OfflineEngine {
             return;
         }
         let tables = self.tables.current();
-        let retired_slots = self
-            .fdb_sweeper
-            .sweep(self.fdb_sweeper.buckets(), |row| tables.is_learned_mac_valid(row, tick));
+        let retired_slots = self.fdb_sweeper.sweep(|row| tables.is_learned_mac_valid(row, tick));
         // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new
         // generation.
         let generation = self.tables.advance();

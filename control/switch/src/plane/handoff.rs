@@ -35,6 +35,9 @@ pub struct PlaneHandoff {
     /// The MAC table and its per-port counts.
     #[serde(rename = "learned")]
     pub(super) mac_table: [FdIndex; 2],
+    /// Whether the MAC table records which of its parts are used. That of 0.6.0 does not.
+    #[serde(default)]
+    pub(super) has_mac_usage_map: bool,
     pub(super) connections: FdIndex,
     /// The table of flows that ACLs have allowed.
     pub(super) flows: FdIndex,
@@ -167,6 +170,7 @@ impl Plane {
             origin: self.conntrack.tables.time_origin,
             cores: cores.to_vec(),
             mac_table,
+            has_mac_usage_map: true,
             connections,
             flows,
             ports: open_ports,

@@ -95,7 +95,7 @@ impl MacTable {
         if entry_count == 0 || is_taking_over {
             return Ok(());
         }
-        // A pass reads the whole table, which takes several milliseconds. In a fuller table workers
+        // A pass over a well-used table takes several milliseconds. In a fuller table workers
         // evict entries, whose slots only a pass frees.
         let is_sparse = entry_count < self.sweeper.buckets() / 2;
         let is_early = self.next_expiry.get().is_some_and(|expiry| now.age(expiry) > 0);
@@ -114,7 +114,7 @@ impl MacTable {
             }
             is_kept
         };
-        let retired_slots = self.sweeper.sweep(self.sweeper.buckets(), should_keep);
+        let retired_slots = self.sweeper.sweep(should_keep);
         self.next_expiry.set(Some(now.after(seconds_left)));
         if !retired_slots.is_empty() {
             let generation = tables.advance();

@@ -103,6 +103,9 @@ impl InheritedState {
             Ok(table) => *fdb = Arc::new(table),
             Err(error) => warnings.push(format!("the MAC table is reset: {error}")),
         }
+        if !handoff.has_mac_usage_map {
+            fdb.mark_all_used();
+        }
         let tables = [handoff.connections, handoff.flows].map(|file| files.take(file));
         let conntrack_error = conntrack.take_over(tables, handoff.origin).err();
         let mut state =

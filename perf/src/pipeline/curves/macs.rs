@@ -82,7 +82,7 @@ fn relearn(table: &Table, endpoint: u32, key: Key) -> bool {
 fn time_sweep(table: &Arc<Table>) -> f64 {
     let mut sweeper = Sweeper::new(Arc::clone(table));
     let started = Instant::now();
-    let expired_entries = sweeper.sweep(sweeper.buckets(), |row| row.seen.age(Tick(1)) <= 300);
+    let expired_entries = sweeper.sweep(|row| row.seen.age(Tick(1)) <= 300);
     let seconds = started.elapsed().as_secs_f64();
     sweeper.recycle(expired_entries);
     seconds * 1e3

@@ -249,7 +249,7 @@ impl Table {
         new: impl FnOnce(State) -> State,
         now: Tick,
     ) -> Inserted {
-        self.mark_used(slot.0);
+        self.usage().mark(slot.0);
         let busy_state = old.to_filling();
         if !self.compare_swap(slot, old, busy_state) {
             // A packet has just refreshed the entry that was to be replaced.

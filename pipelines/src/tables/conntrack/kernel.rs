@@ -62,7 +62,7 @@ impl Table {
             first_bucket_word: word_of_line(0),
             first_lock_word: word_of_line(self.first_lock_line()),
             first_used_word: SharedLines::USAGE_MAP_START as u64 * 8,
-            group_shift: self.group_shift().into(),
+            group_shift: self.usage().group_shift().into(),
             short_timeout: timeout_seconds(Phase::Opening, sample).into(),
             key: self.key.0,
             transitions: std::array::from_fn(|phase| [by_flags(phase, 0), by_flags(phase, 1)]),

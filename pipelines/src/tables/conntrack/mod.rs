@@ -44,6 +44,7 @@ use dataplane::time::Tick;
 
 use crate::packet::address::Socket;
 use crate::tables::locks::{self, Locks};
+use crate::tables::usage::UsageMap;
 
 mod affinity;
 mod connection;
@@ -65,7 +66,6 @@ mod state;
 #[cfg(all(test, not(loom)))]
 mod tests;
 pub(crate) mod tracked;
-mod used;
 mod witness;
 
 pub use connection::{Connection, Lookup, Target};
@@ -386,7 +386,12 @@ impl Table {
 
     /// All slots with their states, except those in buckets that were never used.
     fn slots(&self) -> impl Iterator<Item = (Slot, State)> {
-        self.used_buckets().flat_map(|bucket| self.slots_of(bucket))
+        self.usage().used_buckets().flat_map(|bucket| self.slots_of(bucket))
+    }
+
+    #[inline(always)]
+    fn usage(&self) -> UsageMap<'_> {
+        UsageMap::of(&self.lines, self.buckets)
     }
 
     #[inline(always)]

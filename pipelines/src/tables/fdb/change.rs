@@ -125,8 +125,12 @@ impl Table {
                 self.fill_slot(slot, key, seen_value, limit)
             };
         }
-        match bucket::free_slot(primary).or_else(|| bucket::free_slot(secondary)) {
-            Some(slot) => self.fill_slot(slot, key, seen_value, limit),
+        let free_slot = |index: usize| Some((index, bucket::free_slot(&self.lines[index])?));
+        match free_slot(first).or_else(|| free_slot(second)) {
+            Some((index, slot)) => {
+                self.usage().mark(index);
+                self.fill_slot(slot, key, seen_value, limit)
+            }
             None => self.evict(primary, secondary, seen_value.port()),
         }
     }

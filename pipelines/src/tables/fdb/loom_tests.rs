@@ -146,7 +146,7 @@ fn refresh(table: &Table) -> Learned {
 }
 
 fn sweep_old(table: Arc<Table>) -> Retired {
-    Sweeper::new(table).sweep(1, |row| row.seen.age(Tick(999)) <= AGEING)
+    Sweeper::new(table).sweep(|row| row.seen.age(Tick(999)) <= AGEING)
 }
 
 fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
@@ -194,7 +194,7 @@ fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
 fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Table>) {
     let next_generation = PortGeneration::FIRST.next();
     let mut sweeper = Sweeper::new(table.clone());
-    let retired = sweeper.sweep(1, |row| row.key != key(BLUE, 1));
+    let retired = sweeper.sweep(|row| row.key != key(BLUE, 1));
     let generation = publication.publish(Arc::new(next_generation));
     if publication.quiesced(generation) {
         sweeper.recycle(retired);

@@ -71,6 +71,7 @@ mod loom_tests;
 mod tests;
 
 use crate::tables::locks;
+use crate::tables::usage::UsageMap;
 use bucket::{Slot, Value};
 use counts::Counts;
 pub use counts::{COUNTS, count_lines_for};
@@ -367,7 +368,17 @@ impl Table {
 
     /// Every entry, in no order, including stale ones that are not yet removed.
     pub fn iter(&self) -> impl Iterator<Item = Row> {
-        self.lines.iter().flat_map(bucket::slots).filter_map(Slot::to_row)
+        let lines = self.usage().used_buckets().map(|bucket| &self.lines[bucket]);
+        lines.flat_map(bucket::slots).filter_map(Slot::to_row)
+    }
+
+    /// Makes scans read every bucket, for a table whose writer did not record which it used.
+    pub fn mark_all_used(&self) {
+        (0..self.lines.len()).for_each(|bucket| self.usage().mark(bucket));
+    }
+
+    fn usage(&self) -> UsageMap<'_> {
+        UsageMap::of(&self.lines, self.lines.len())
     }
 
     /// Removes an entry, unless it has moved or been refreshed since it was read. The next sweep

@@ -25,31 +25,28 @@ impl Retired {
     }
 }
 
-/// Ages the FDB, a range of buckets at a time. A table has one sweeper.
+/// Ages the FDB. A table has one sweeper.
 pub struct Sweeper {
     table: Arc<Table>,
-    next_bucket: usize,
 }
 
 impl Sweeper {
-    /// A sweeper that begins at the table's first bucket.
+    /// The sweeper of a table.
     pub fn new(table: Arc<Table>) -> Self {
-        Self { table, next_bucket: 0 }
+        Self { table }
     }
 
-    /// Visits the next `buckets` buckets ([`Sweeper::buckets`] for all), removes the entries that
-    /// `keep` rejects, and retires their slots and those of evicted entries. An entry that is
-    /// refreshed concurrently stays.
-    pub fn sweep(&mut self, buckets: usize, mut keep: impl FnMut(&Row) -> bool) -> Retired {
+    /// Removes the entries that `keep` rejects, and retires their slots and those of evicted
+    /// entries. An entry that is refreshed concurrently stays.
+    pub fn sweep(&mut self, mut keep: impl FnMut(&Row) -> bool) -> Retired {
         let mut retired = Retired::default();
-        for _ in 0..buckets.min(self.buckets()) {
-            for slot in bucket::slots(&self.table.lines[self.next_bucket]) {
+        for index in self.table.usage().used_buckets() {
+            for slot in bucket::slots(&self.table.lines[index]) {
                 if let Some(row) = slot.to_row().filter(|row| !keep(row)) {
                     self.remove(slot, &row);
                 }
             }
-            self.retire_deleted(&mut retired);
-            self.next_bucket = (self.next_bucket + 1) % self.buckets();
+            self.retire_deleted(index, &mut retired);
         }
         retired
     }
@@ -73,19 +70,19 @@ impl Sweeper {
         self.table.mark_deleted(slot, Value::new(row.entry, row.seen));
     }
 
-    /// Removes the keys of the deleted entries in the current bucket, and queues their slots for
+    /// Removes the keys of the deleted entries in a bucket, and queues their slots for
     /// reuse. If a worker is inserting there, the next sweep does it.
-    fn retire_deleted(&self, retired: &mut Retired) {
-        let line = &self.table.lines[self.next_bucket];
+    fn retire_deleted(&self, index: usize, retired: &mut Retired) {
+        let line = &self.table.lines[index];
         let is_dead = |slot: &Slot<'_>| slot.key().is_some() && !slot.value().is_alive();
         if !bucket::slots(line).any(|slot| is_dead(&slot)) {
             return;
         }
-        let Some(_locked) = Locks(&self.table.locks).try_lock(self.next_bucket) else { return };
+        let Some(_locked) = Locks(&self.table.locks).try_lock(index) else { return };
         for (way, slot) in bucket::slots(line).enumerate().filter(|(_, slot)| is_dead(slot)) {
             slot.retire();
             // The table's size is limited so that slots have numbers in 32 bits.
-            retired.0.extend(u32::try_from(self.next_bucket * WAYS + way));
+            retired.0.extend(u32::try_from(index * WAYS + way));
         }
     }
 

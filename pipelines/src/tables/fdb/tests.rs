@@ -27,7 +27,7 @@ fn table(lines: usize, ports: usize) -> Arc<Table> {
 
 fn sweep(table: &Arc<Table>, keep: impl FnMut(&Row) -> bool) -> usize {
     let mut sweeper = Sweeper::new(table.clone());
-    let retired = sweeper.sweep(usize::MAX, keep);
+    let retired = sweeper.sweep(keep);
     let count = retired.len();
     sweeper.recycle(retired);
     count
@@ -173,7 +173,7 @@ fn slot_of_a_removed_entry_is_reused_only_after_its_grace_period() {
         assert_eq!(table.learn(key(host), at(0), Tick(1), NO_LIMIT), Learned::New);
     }
     let mut sweeper = Sweeper::new(table.clone());
-    let retired = sweeper.sweep(1, |row| row.key != key(2));
+    let retired = sweeper.sweep(|row| row.key != key(2));
     assert_eq!(table.learn(key(2), at(0), Tick(1), NO_LIMIT), Learned::Full);
     sweeper.recycle(retired);
     assert_eq!(table.learn(key(9), at(1), Tick(1), NO_LIMIT), Learned::New);
@@ -367,4 +367,24 @@ proptest! {
     fn overfull_fdb_agrees_with_a_hash_map(operations in operations(), lines in 1..8usize) {
         Model::new(lines, NO_LIMIT).check(operations);
     }
+}
+
+#[test]
+fn scans_find_every_entry_and_leave_unused_pages_unallocated() {
+    let lines = SharedLines::create("heddle-test", LAYOUT, 1 << 19).unwrap();
+    let file = std::fs::File::from(lines.fd().unwrap().try_clone_to_owned().unwrap());
+    let allocated = || std::os::unix::fs::MetadataExt::blocks(&file.metadata().unwrap()) * 512;
+    let table = Arc::new(Table::new(lines, 4, SEED).unwrap());
+    for host in 0..67 {
+        assert_eq!(table.learn(key(host), at(1), Tick(1), NO_LIMIT), Learned::New);
+    }
+    let before = allocated();
+    assert_eq!((table.iter().count(), sweep(&table, |row| row.key != key(7))), (67, 1));
+    assert!(allocated() - before <= 67 * 4096);
+
+    // As in a table of version 0.6.0.
+    let words = table.lines.usage_map().iter().flat_map(|line| &line.0);
+    words.for_each(|word| word.store(0, Ordering::Relaxed));
+    table.mark_all_used();
+    assert_eq!(table.iter().count(), 66);
 }
