@@ -2,13 +2,14 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::sockopt::{Timeout, set_socket_linger, set_socket_timeout};
+use rustix::net::sockopt::{Timeout, set_socket_linger, set_socket_timeout, set_tcp_congestion};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde::Serialize;
 
@@ -21,6 +22,10 @@ use super::{
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
 use crate::threads::join;
+
+/// The default of most distributions. Without the fq qdisc, BBR paces with timers, which can double
+/// the CPU time per byte of both ends, and so hides the differences between paths.
+const MEASURED_CONGESTION_CONTROL: &str = "cubic";
 
 /// Bytes per read and write.
 const CHUNK_LEN: usize = 128 << 10;
@@ -53,7 +58,7 @@ pub struct Bulk {
     /// The sending side.
     pub direction: Direction,
     /// The seed of a payload pattern whose every byte is verified. `None` sends a constant payload
-    /// without verification, for throughput.
+    /// without verification and with CUBIC, for throughput.
     pub verify: Option<u64>,
 }
 
@@ -151,7 +156,9 @@ pub(crate) fn replicated_bulk(
     watch: Watch<'_>,
 ) -> Result<Transfer> {
     let (listeners, address) = bind_servers(pair, replicas, listen)?;
-    let connect_all = || (0..plan.streams).map(|_| connect(&listeners, address)).collect();
+    let congestion = plan.verify.is_none().then_some(MEASURED_CONGESTION_CONTROL);
+    let connect_all =
+        || (0..plan.streams).map(|_| connect(&listeners, address, congestion)).collect();
     let connections = pair.client.run::<Result<Vec<_>, _>>(connect_all)??;
     drop(listeners);
     let read_counters = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
@@ -349,9 +356,17 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Opens one connection, and returns the client's and the server's socket. The kernel completes the
 /// handshake before `accept`, so one thread can do both ends.
-fn connect(listeners: &[TcpListener], address: SocketAddr) -> Result<(TcpStream, TcpStream)> {
-    let client = TcpStream::connect_timeout(&address, CONNECT)
-        .map_err(socket_error("connect to", address))?;
+fn connect(
+    listeners: &[TcpListener],
+    address: SocketAddr,
+    congestion: Option<&str>,
+) -> Result<(TcpStream, TcpStream)> {
+    // A socket keeps BBR's pacing if its congestion control changes after the handshake.
+    let prepare = |client: BorrowedFd<'_>| {
+        let mut sockets = listeners.iter().map(AsFd::as_fd).chain([client]);
+        congestion.map_or(Ok(()), |name| sockets.try_for_each(|fd| set_tcp_congestion(fd, name)))
+    };
+    let client = connect_with(address, prepare).map_err(socket_error("connect to", address))?;
     let server = accept_any(listeners).map_err(socket_error("accept at", address))?;
     for socket in [&client, &server] {
         set_poll_timeouts(socket).map_err(socket_error("prepare", address))?;
@@ -377,8 +392,16 @@ fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()
 }
 
 fn connect_from(source: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    rustix::net::bind(&socket, &SocketAddrV4::new(source, 0))?;
+    connect_with(to, |socket| rustix::net::bind(socket, &SocketAddrV4::new(source, 0)))
+}
+
+fn connect_with(
+    to: SocketAddr,
+    prepare: impl FnOnce(BorrowedFd<'_>) -> Result<(), Errno>,
+) -> io::Result<TcpStream> {
+    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    prepare(socket.as_fd())?;
     // The send timeout also limits `connect`, which then fails with `EINPROGRESS` (socket(7)).
     set_socket_timeout(&socket, Timeout::Send, Some(CONNECT))?;
     match rustix::net::connect(&socket, &to) {
