@@ -73,7 +73,7 @@ drop_reasons! { 0,
     NO_HOST_STACK = "no_host_stack", "The frame was for heddle's host stack, which was not running or overloaded.";
     NO_RECEIVER = "no_receiver", "The frame was to be flooded, but its network has no other port.";
     OVERSIZED = "oversized", "The frame was larger than a slot of packet memory.";
-    QUEUE_FULL = "queue_full", "The port's receive queue in the kernel was full: the worker is overloaded.";
+    QUEUE_FULL = "queue_full", "The port's receive queue in the kernel or the card was full: the worker is overloaded.";
     OVER_LIMIT = "over_limit", "The endpoint exceeded its rate limit (`limits.rate`) for longer than packets can be queued.";
 }
 

@@ -1,9 +1,10 @@
-//! A device's offloads, queues, rings and receive hash, by the ioctl behind `ethtool`
+//! A device's offloads, queues, rings, receive hash and statistics, by the ioctl behind `ethtool`
 //! (`linux/ethtool.h`).
 //!
 //! Features are named by the kernel's own strings, so that one mechanism serves all of them.
 #![allow(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -14,14 +15,18 @@ use zerocopy::IntoBytes;
 
 /// The ethtool ioctl (`linux/sockios.h`).
 const SIOCETHTOOL: Opcode = 0x8946;
+const ETHTOOL_GDRVINFO: u32 = 0x03;
 const ETHTOOL_GRINGPARAM: u32 = 0x10;
+const ETHTOOL_GPAUSEPARAM: u32 = 0x12;
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
+const ETHTOOL_GSTATS: u32 = 0x1d;
 const ETHTOOL_GRXFH: u32 = 0x29;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 const ETHTOOL_SCHANNELS: u32 = 0x3d;
+const ETH_SS_STATS: u32 = 1;
 const ETH_SS_FEATURES: u32 = 4;
 const UDP_V4_FLOW: u32 = 2;
 const UDP_V6_FLOW: u32 = 6;
@@ -32,8 +37,10 @@ const HASH_SOURCE_PORT: u64 = 1 << 6;
 const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
 const ETH_GSTRING_LEN: usize = 32;
-/// An upper bound on the number of features; Linux had 60 in 2025.
-const MAX_FEATURES: u32 = 4096;
+/// The room for a set of strings or statistics. The kernel writes as many as the driver has at that
+/// moment, which can be more than a moment before. The drivers that heddle asks have a few for each
+/// of at most 256 queues.
+const MAX_STRINGS: usize = 16_384;
 /// The number of 32-bit words in `struct ethtool_get_features_block`: available, requested, active,
 /// never changed.
 const GET_BLOCK_WORDS: usize = 4;
@@ -117,7 +124,7 @@ pub struct Setting {
 /// [`Error::Refused`], with `ENODEV` if there is no such device; [`Error::BadName`].
 pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     let request = Request::new(device)?;
-    let names = request.feature_names()?;
+    let names = request.strings(ETH_SS_FEATURES)?;
     let block_count = names.len().div_ceil(32);
     let mut words = vec![0; HEADER_WORDS + block_count * GET_BLOCK_WORDS];
     words[0] = ETHTOOL_GFEATURES;
@@ -139,7 +146,7 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
 /// As [`features`]; [`Error::UnknownFeature`], and nothing is changed.
 pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error> {
     let request = Request::new(device)?;
-    let names = request.feature_names()?;
+    let names = request.strings(ETH_SS_FEATURES)?;
     let block_count = names.len().div_ceil(32);
     let mut words = vec![0; HEADER_WORDS + block_count * SET_BLOCK_WORDS];
     words[0] = ETHTOOL_SFEATURES;
@@ -217,6 +224,35 @@ pub fn hashes_udp_ports(device: &str, is_ipv4: bool) -> Result<Option<bool>, Err
     Ok(if_supported(result)?.map(|()| fields & HASH_SOURCE_PORT != 0))
 }
 
+/// Whether the device sends or obeys pause frames, or `None` if the driver does not report that.
+pub fn uses_pause_frames(device: &str) -> Result<Option<bool>, Error> {
+    // `struct ethtool_pauseparam`: the command, autonegotiation, receive and transmit.
+    let mut words = [ETHTOOL_GPAUSEPARAM, 0, 0, 0];
+    let result = Request::new(device)?.ioctl_command("read the flow control of", &mut words);
+    Ok(if_supported(result)?.map(|()| words[2] | words[3] != 0))
+}
+
+/// The name of the device's driver.
+pub(crate) fn driver(device: &str) -> Result<String, Error> {
+    // `struct ethtool_drvinfo` starts with the command and the driver's name.
+    let mut words = [0; 49];
+    words[0] = ETHTOOL_GDRVINFO;
+    Request::new(device)?.ioctl_command("read the driver of", &mut words)?;
+    Ok(decode_name(&words[1..].as_bytes()[..ETH_GSTRING_LEN]))
+}
+
+/// The driver's own counters, as `ethtool -S` prints them.
+pub(crate) fn statistics(device: &str) -> Result<BTreeMap<String, u64>, Error> {
+    let request = Request::new(device)?;
+    let names = request.strings(ETH_SS_STATS)?;
+    // `struct ethtool_stats`: the command, the count, and then the 64-bit counters.
+    let mut words = vec![0; HEADER_WORDS + 2 * MAX_STRINGS];
+    words[0] = ETHTOOL_GSTATS;
+    request.ioctl_command("read the statistics of", &mut words)?;
+    let (counters, _) = words[HEADER_WORDS..].as_bytes().as_chunks();
+    Ok(names.into_iter().zip(counters.iter().copied().map(u64::from_ne_bytes)).collect())
+}
+
 fn if_supported<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(Error::Refused { source, .. }) if source.raw_os_error() == Some(libc::EOPNOTSUPP) => {
@@ -278,25 +314,26 @@ impl<'a> Request<'a> {
         Ok(Self { socket, device, name })
     }
 
-    /// The names of all features this kernel knows, by bit; some bits have an empty name.
-    fn feature_names(&self) -> Result<Vec<String>, Error> {
+    /// The strings of a set, such as the names of all features by bit. Some may be empty.
+    fn strings(&self, set: u32) -> Result<Vec<String>, Error> {
         // `struct ethtool_sset_info`: command, reserved word, 64-bit mask of string sets (two words
         // in host order), string count.
-        let mask: [u32; 2] = zerocopy::transmute!(1_u64 << ETH_SS_FEATURES);
+        let mask: [u32; 2] = zerocopy::transmute!(1_u64 << set);
         let mut info = [ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0];
-        self.ioctl_command("count the features of", &mut info)?;
-        let feature_count = info[4].min(MAX_FEATURES);
-        // `struct ethtool_gstrings`: command, string set, string count, and then the strings.
-        let mut words = vec![0; 3 + feature_count as usize * (ETH_GSTRING_LEN / 4)];
-        words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count]);
-        self.ioctl_command("read the feature names of", &mut words)?;
-        Ok(words[3..]
-            .as_bytes()
-            .as_chunks::<ETH_GSTRING_LEN>()
-            .0
-            .iter()
-            .map(|name| decode_name(name))
-            .collect())
+        self.ioctl_command("count the strings of", &mut info)?;
+        let count = info[4] as usize;
+        if count > MAX_STRINGS / 2 {
+            let error = io::Error::from_raw_os_error(libc::E2BIG);
+            return Err(os_error("read the strings of", self.device, error));
+        }
+        // `struct ethtool_gstrings`: command, string set, string count, and then the strings. The
+        // number of features never changes.
+        let room = if set == ETH_SS_FEATURES { count } else { MAX_STRINGS };
+        let mut words = vec![0; 3 + room * (ETH_GSTRING_LEN / 4)];
+        words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, set, info[4]]);
+        self.ioctl_command("read the strings of", &mut words)?;
+        let (names, _) = words[3..].as_bytes().as_chunks::<ETH_GSTRING_LEN>();
+        Ok(names.iter().take(count).map(|name| decode_name(name)).collect())
     }
 
     /// Runs a command. The kernel writes its result into `words`.
@@ -306,8 +343,8 @@ impl<'a> Request<'a> {
         // SAFETY: the request has the layout of `struct ifreq`, and its pointer stays valid for
         // the call. What the kernel writes behind it is bounded by the number of blocks in the
         // second word (features), is one word (string sets), is a structure of a fixed size
-        // (channels, rings, the hash), or is `feature_count` names, a number that never changes while a kernel runs
-        // and for which `feature_names` made room.
+        // (channels, rings, the hash, pause, the driver), or is a set of strings or statistics, for
+        // which the caller made room: see `MAX_STRINGS`.
         let result = unsafe {
             let command = Setter::<SIOCETHTOOL, InterfaceRequest>::new(request);
             ioctl(&self.socket, command)

@@ -32,6 +32,7 @@ pub mod macvlan;
 pub mod netlink;
 pub mod netns;
 mod netns_handle;
+pub mod overruns;
 pub mod resolver_guard;
 pub mod sk_lookup;
 pub mod sockopt;

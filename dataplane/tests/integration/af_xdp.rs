@@ -10,6 +10,7 @@ use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Error, Meter, Mode, Peer, Queue, Settings, Umem};
 use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Worker};
+use netdev::link_socket::LinkSocket;
 use netdev::testing::{Bpffs, TempNetns, addresses, wait_until};
 use netdev::xdp::Program;
 use rustix::io::Errno;
@@ -169,6 +170,29 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
         }
     });
     fixture.assert_frames_conserved();
+}
+
+#[test]
+fn frames_are_padded_to_the_17_bytes_that_intels_cards_need() {
+    netdev::require_root!();
+    let mut fixture = Fixture::new(1500);
+    fixture.open_ports(AfXdp::open);
+    let [sender, receiver] = fixture.endpoints.each_ref().map(|side| {
+        side.container.run(|| LinkSocket::open(side.container_ifindex, 0x88b5)).unwrap()
+    });
+    let frame = [&[0xff; 6][..], &[2; 6], &[0x88, 0xb5], &[7; 4]].concat();
+    for length in (14..=18).rev() {
+        sender.send(&frame[..length]).unwrap();
+        let mut expected = frame[..length].to_vec();
+        expected.resize(length.max(17), 0);
+        let mut arrived = None;
+        wait_until("the frame arrives", || {
+            arrived = receiver.receive(&mut [0; 64]).map(<[u8]>::to_vec);
+            arrived.is_some()
+        });
+        assert_eq!(arrived, Some(expected));
+    }
+    fixture.close_ports();
 }
 
 #[test]

@@ -74,7 +74,7 @@ pub(crate) struct Endpoint {
     pub(crate) container: TempNetns,
     /// The index of the veth's end in the switch's namespace.
     pub(crate) switch_ifindex: u32,
-    container_ifindex: u32,
+    pub(crate) container_ifindex: u32,
     pub(crate) counters: Arc<PortCounters>,
 }
 

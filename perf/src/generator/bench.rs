@@ -18,7 +18,7 @@ use super::reflector;
 use super::setup::{Attached, Setup, SetupError, SetupWarning};
 use super::stream::Share;
 use super::tester::{Amount, Plan, Run, Source, Tester, Timeouts};
-use crate::cancel::Cancel;
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 use crate::pipeline;
 
 /// The frames of a backlog, which fit a ring of 1,024.
@@ -153,6 +153,16 @@ impl Bench {
         let has_session = self.has_reflector && reflector::open_session(&mut self.tester);
         let before = self.devices().map(OpenDevices::counters).unwrap_or_default();
         let counts = self.tester.trial(plan, timeouts, cancel);
+        if counts
+            .iter()
+            .any(|own| own.tally.as_ref().is_some_and(|tally| tally.accounted() < own.offered.sent))
+        {
+            let cards = self.devices().into_iter().flat_map(|devices| &devices.cards);
+            let delay = cards.map(Card::counter_delay).max().unwrap_or_default();
+            // After a cancellation the result is not used.
+            let _ = cancel
+                .wait_until(CANCEL_POLL_INTERVAL.min(delay), delay, &mut || Ok(delay.is_zero()));
+        }
         let mut device_counts: [DeviceCounts; 2] =
             self.devices().map(|devices| devices.counts_since(&before)).unwrap_or_default();
         if has_session && let Some(report) = reflector::query(&mut self.tester) {

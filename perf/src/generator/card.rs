@@ -17,6 +17,7 @@ use dataplane::port::af_xdp::{
 use dataplane::port::{Port, af_packet};
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
+use netdev::overruns::Overruns;
 use netdev::xdp::{self, Selection, Selector};
 use netdev::{ethtool, sysfs};
 
@@ -64,6 +65,7 @@ pub(super) struct Card {
     /// Why packet sockets are used in place of AF_XDP.
     pub(super) fallback: Option<String>,
     mode: CardMode,
+    overruns: Option<Overruns>,
     /// The queues that the selector redirects.
     rx_queues: u32,
     meters: Vec<Arc<Meter>>,
@@ -136,6 +138,7 @@ impl Card {
             sends: role.sends.map(|(direction, _)| direction),
             receives: role.receives.map(|(direction, _)| direction),
             _promiscuity: role.receives.map(|_| Promiscuity::request(link.index)).transpose()?,
+            overruns: Overruns::of(&link),
             link,
             selector,
             fallback,
@@ -216,6 +219,12 @@ impl Card {
         CardCounters { missed, passed: program.passed, ..driver }
     }
 
+    /// The longest time until [`Card::counters`] includes a frame that the card has missed.
+    pub(super) fn counter_delay(&self) -> Duration {
+        let overruns = self.overruns.as_ref().filter(|_| self.receives.is_some());
+        overruns.map_or(Duration::ZERO, Overruns::delay)
+    }
+
     /// The counters of the driver alone. Call it in the device's namespace.
     fn driver_counters(&self) -> Option<CardCounters> {
         let Link { index, name, kind, .. } = &self.link;
@@ -225,7 +234,7 @@ impl Card {
         match kind.as_deref() {
             None => {
                 counters.unsent = netlink.transmit_drops(name).ok()?;
-                counters.missed = netlink.receive_overruns(*index).ok()?;
+                counters.missed = self.overruns.as_ref()?.read()?;
             }
             // A veth counts the frames that it does not accept as its peer's transmit drops.
             Some("veth") => counters.missed = netlink.peer_transmit_drops(*index).unwrap_or(0),

@@ -24,6 +24,7 @@ pub(super) struct Card {
     pub(super) ring: Option<Limited>,
     /// Whether the receive hash has the UDP ports, for IPv4 and for IPv6.
     pub(super) hashes_ports: [Option<bool>; 2],
+    pub(super) uses_pause_frames: Option<bool>,
     pub(super) node: Option<u32>,
     /// The CPUs that handle each interrupt.
     pub(super) interrupts: BTreeMap<u32, Cpus>,
@@ -76,6 +77,7 @@ impl Card {
             ring: limited(ethtool::receive_ring(name)),
             hashes_ports: [true, false]
                 .map(|is_ipv4| ethtool::hashes_udp_ports(name, is_ipv4).ok().flatten()),
+            uses_pause_frames: ethtool::uses_pause_frames(name).ok().flatten(),
             node: numa_node(directory),
             interrupts: interrupts.filter_map(with_cpus).collect(),
         }

@@ -9,7 +9,7 @@ use hostnet::firewall::shell_word;
 use crate::{Check, Setup};
 use facts::{Card, Cpus, Limited, Machine};
 
-/// The frames that heddle gives an AF_XDP queue. A larger ring would stay partly empty.
+/// The receive descriptors that hold a burst while the card's interrupt waits.
 const RING_FRAMES: u32 = 1024;
 
 /// The threads that poll cards: the daemon's workers, or the generator's cores.
@@ -87,6 +87,7 @@ impl Machine {
                 self.check_node(card, pollers),
                 card.check_ring(),
                 card.check_hash(),
+                card.check_pause_frames(pollers),
             ]
         };
         cards.iter().flat_map(check_card).chain([self.check_irqbalance(pollers)]).collect()
@@ -186,7 +187,8 @@ impl Card {
         };
         let best = count.min(maximum);
         let fix = format!(
-            "ethtool -L {} combined {best}, while heddle is stopped",
+            "ethtool -L {} combined {best}, after `heddle stop --detach`; \
+             ice and i40e also need `rmmod irdma`",
             shell_word(&self.name)
         );
         let detail = format!("queues: {current}, {noun}: {count}");
@@ -213,11 +215,25 @@ impl Card {
         if current >= best {
             return check.ok(format!("{current} receive descriptors of at most {maximum}"));
         }
-        let fix = format!("ethtool -G {} rx {best}", shell_word(&self.name));
+        let fix =
+            format!("ethtool -G {} rx {best}, while heddle is stopped", shell_word(&self.name));
         check.warn(
             format!("only {current} receive descriptors, so a longer burst can be dropped"),
             fix,
         )
+    }
+
+    fn check_pause_frames(&self, pollers: Pollers<'_>) -> Check {
+        let check = self.check("pause frames");
+        match (self.uses_pause_frames, pollers) {
+            (None, _) => check.skip("the driver does not report them"),
+            (Some(false), _) => check.ok("off"),
+            (Some(true), Pollers::Workers(_)) => check.ok("on, so overload can pause the link"),
+            (Some(true), Pollers::Generator(_)) => check.warn(
+                "on, so an overloaded end slows the other down, which hides its loss",
+                format!("ethtool -A {} autoneg off rx off tx off", shell_word(&self.name)),
+            ),
+        }
     }
 
     fn check_hash(&self) -> Check {
@@ -268,6 +284,7 @@ mod tests {
             queues: Some(Limited { current: 2, maximum: 64 }),
             ring: Some(Limited { current: 1024, maximum: 4096 }),
             hashes_ports: [Some(true); 2],
+            uses_pause_frames: Some(true),
             node: Some(1),
             interrupts: [(67, [4].into()), (68, [13].into())].into(),
         }
@@ -304,6 +321,7 @@ mod tests {
             "use `--cores 6,7`",
             "ethtool -G 'eth 1' rx 1024",
             "ethtool -N 'eth 1' rx-flow-hash udp4 sdfn",
+            "ethtool -A 'eth 1' autoneg off rx off tx off",
             "systemctl stop irqbalance; or set IRQBALANCE_BANNED_CPULIST=3,7,11,15 ",
         ];
         assert_eq!(fixes.len(), expected.len(), "{fixes:?}");

@@ -2,15 +2,41 @@
 //! frames.
 
 use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The maximum number of frames for one queue: 4 MiB.
+/// The most frames for a queue of heddle's own veths: 4 MiB.
 const MAX_FILL_DEPTH: usize = 1024;
 /// The same with `dedicated_cores`, for longer bursts. It leaves less for the queues of later ports.
 const MAX_DEDICATED_FILL_DEPTH: usize = 2048;
 const MIN_FILL_DEPTH: usize = 8;
+/// The frames for a queue of one of the host's devices. mlx5 posts buffers in groups of 64 or not at
+/// all, and needs a second group to receive while the first is replaced.
+const DEVICE_FILL_DEPTHS: RangeInclusive<usize> = 128..=4096;
+
+/// The kind of device that gets frames.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Consumer {
+    OwnVeth,
+    /// A virtual device of the host.
+    Virtual,
+    /// A card, with the descriptors of each receive ring.
+    Card(usize),
+}
+
+/// The budget has too few frames for a device.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "too little packet memory is left to give {queues} AF_XDP queues {depth} buffers each: raise \
+     `host.memory` by {percent} %, or use fewer queues"
+)]
+pub struct Exhausted {
+    queues: usize,
+    depth: usize,
+    percent: usize,
+}
 
 #[derive(Debug)]
 pub(super) struct Budget {
@@ -46,25 +72,39 @@ impl Budget {
         self.max_depth = if is_dedicated { MAX_DEDICATED_FILL_DEPTH } else { MAX_FILL_DEPTH };
     }
 
-    /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
+    /// Reserves the same number of frames for each queue of a new device.
     ///
     /// A quarter of the budget is kept for queues of minimum depth. From a worker's share of the
     /// remainder, each of its k new queues gets 1/(2n + k + 2), where n is the number of queues
     /// that it already has. So the first few queues can absorb the segments of several GSO packets
-    /// even with little memory, and hundreds of queues still fit.
-    pub(super) fn reserve(&self, queues: NonZeroU32) -> Option<Grant> {
-        let queue_count = queues.get() as usize;
-        let remaining_frames = self.frames.saturating_sub(self.reserved.frames.load(Relaxed));
+    /// even with little memory, and hundreds of queues still fit. A card's whole rings are filled
+    /// if the remainder suffices.
+    pub(super) fn reserve(&self, queues: NonZeroU32, by: Consumer) -> Result<Grant, Exhausted> {
+        let count = queues.get() as usize;
+        let (per_worker, kept) = (count.div_ceil(self.worker_count), self.frames / 4);
+        let remaining = self.frames.saturating_sub(self.reserved.frames.load(Relaxed));
         let existing_queues = self.reserved.queues.load(Relaxed).div_ceil(self.worker_count);
-        let free_frames = remaining_frames.saturating_sub(self.frames / 4);
-        let depth = (free_frames
-            / self.worker_count
-            / (2 * existing_queues + queue_count.div_ceil(self.worker_count) + 2))
-            .clamp(MIN_FILL_DEPTH, self.max_depth);
-        if depth * queue_count > remaining_frames {
-            return None;
+        let free = remaining.saturating_sub(kept) / self.worker_count;
+        let share = free / (2 * existing_queues + per_worker + 2);
+        let (least, most) = DEVICE_FILL_DEPTHS.into_inner();
+        let (wanted, required) = match by {
+            Consumer::OwnVeth => (share.clamp(MIN_FILL_DEPTH, self.max_depth), MIN_FILL_DEPTH),
+            // Many virtual devices must not use up what is kept.
+            Consumer::Virtual => {
+                (share.min(most).max(least.min(free / per_worker)), MIN_FILL_DEPTH)
+            }
+            Consumer::Card(ring) => (share.min(most).max(ring.min(free / per_worker)), least),
+        };
+        let depth = wanted.max(required);
+        let needed = depth * count;
+        if needed > remaining {
+            // More memory raises both the remainder and what is kept, at least in proportion.
+            let percent_of = |wanted: usize, now: usize| (100 * wanted).div_ceil(now.max(1));
+            let overdrawn = kept.saturating_sub(remaining);
+            let percent = percent_of(needed, remaining).min(percent_of(needed + overdrawn, kept));
+            return Err(Exhausted { queues: count, depth, percent: percent - 100 });
         }
-        Some(self.charge(queues.get(), u32::try_from(depth).ok()?))
+        Ok(self.charge(queues.get(), u32::try_from(depth).unwrap_or(u32::MAX)))
     }
 
     /// Charges the budget for queues that already exist and hold `fill_depth` frames each, as after
@@ -97,7 +137,11 @@ mod tests {
     use super::*;
 
     fn reserve(budget: &Budget, queues: u32) -> Option<Grant> {
-        budget.reserve(NonZeroU32::new(queues).unwrap())
+        reserve_for(budget, queues, Consumer::OwnVeth).ok()
+    }
+
+    fn reserve_for(budget: &Budget, queues: u32, by: Consumer) -> Result<Grant, Exhausted> {
+        budget.reserve(NonZeroU32::new(queues).unwrap(), by)
     }
 
     #[test]
@@ -121,11 +165,35 @@ mod tests {
     }
 
     #[test]
-    fn nic_with_many_queues_leaves_fill_ring_frames_for_a_second_nic() {
+    fn both_cards_of_a_large_server_get_two_groups_of_buffers_for_each_queue() {
         let budget = Budget::new(28_000, 8);
-        let nic = reserve(&budget, 64).unwrap();
-        assert!(nic.depth() >= 256, "{}", nic.depth());
-        assert!(reserve(&budget, 64).is_some());
+        let cards = [(); 2].map(|()| reserve_for(&budget, 48, Consumer::Card(1024)).unwrap());
+        assert_eq!(cards.each_ref().map(Grant::depth), [437, 128]);
+    }
+
+    #[test]
+    fn a_cards_whole_rings_are_filled_if_the_memory_suffices() {
+        let depth =
+            |frames| reserve_for(&Budget::new(frames, 4), 4, Consumer::Card(2048)).unwrap().depth();
+        assert_eq!([8000, 12_000, 100_000].map(depth), [1500, 2048, 4096]);
+    }
+
+    #[test]
+    fn a_refusal_names_enough_memory() {
+        for (frames, cards, queues) in [(28_000, 2, 64), (28_000, 4, 48), (5000, 1, 64)] {
+            let open_all = |frames| {
+                let budget = Budget::new(frames, 8);
+                let open = |_| reserve_for(&budget, queues, Consumer::Card(1024));
+                (0..cards).map(open).collect::<Result<Vec<_>, _>>().map(drop)
+            };
+            // Each card that is refused asks for its own memory.
+            let raise = |frames: usize| match open_all(frames) {
+                Ok(()) => frames,
+                Err(Exhausted { percent, .. }) => frames * (101 + percent) / 100,
+            };
+            assert!(open_all(frames).is_err());
+            assert_eq!(open_all((1..cards.max(2)).fold(frames, |frames, _| raise(frames))), Ok(()));
+        }
     }
 
     #[test]

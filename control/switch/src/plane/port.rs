@@ -326,10 +326,26 @@ impl Port {
 
     /// Counts drops that no worker has seen, as copies of frames that were dropped.
     pub(super) fn count_drops(&mut self, reason: dataplane::drops::Reason, frames: u64) {
-        let add_counters = || self.counters.push_mut(Arc::default()).clone();
-        let counters = self.control_counters.get_or_insert_with(add_counters);
+        let counters = self.control_counters();
         counters.copies.add(frames);
         counters.drops.of(reason).add(frames);
+    }
+
+    /// Counts the frames that the port's cards have dropped for lack of buffers.
+    fn count_overruns(&mut self, plane: &Plane) {
+        if let Device::Socket { drive, .. } = &mut self.device
+            && drive.is_xdp()
+            && self.spec.host_device().is_some()
+            && let Ok(netns) = self.spec.socket_netns(&plane.resources)
+            && let frames @ 1.. = drive.take_overruns(&netns)
+        {
+            self.control_counters().count_rx_drops(dataplane::drops::QUEUE_FULL, frames);
+        }
+    }
+
+    fn control_counters(&mut self) -> &PortCounters {
+        let add_counters = || self.counters.push_mut(Arc::default()).clone();
+        self.control_counters.get_or_insert_with(add_counters)
     }
 
     pub(super) fn id(&self) -> PortId {

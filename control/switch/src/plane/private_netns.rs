@@ -19,7 +19,7 @@ use thiserror::Error;
 
 use super::bindings::Bindings;
 use super::device_settings::DeviceSettings;
-use super::fill::{Budget, Grant};
+use super::fill::{Budget, Consumer, Exhausted, Grant};
 use super::offload::vxlan;
 use super::offload_programs::OffloadPrograms;
 use super::pinned_memory::PinCheck;
@@ -63,9 +63,8 @@ pub enum PortResourcesError {
     Sysctl(io::Error),
     #[error(transparent)]
     Umem(#[from] af_xdp::Error),
-    /// The fill ring budget is exhausted.
-    #[error("AF_XDP queues hold three quarters of the packet memory already: raise `host.memory`")]
-    Spent,
+    #[error(transparent)]
+    Fill(#[from] Exhausted),
     #[error(transparent)]
     Pins(#[from] xdp::Error),
     #[error(transparent)]
@@ -159,9 +158,13 @@ impl PortResources {
 
     /// Reserves fill ring frames for a device's queues. All fill rings together get at most three
     /// quarters of the workers' small frames; the rest is for packets in transit.
-    pub(super) fn reserve_fill(&self, queues: u32) -> Result<Grant, PortResourcesError> {
+    pub(super) fn reserve_fill(
+        &self,
+        queues: u32,
+        by: Consumer,
+    ) -> Result<Grant, PortResourcesError> {
         let queues = NonZeroU32::new(queues).unwrap_or(NonZeroU32::MIN);
-        self.fill_budget.reserve(queues).ok_or(PortResourcesError::Spent)
+        Ok(self.fill_budget.reserve(queues, by)?)
     }
 
     /// The link events since the last call. The first call reports that any link may have changed.

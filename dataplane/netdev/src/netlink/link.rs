@@ -65,6 +65,14 @@ pub struct TransmitCounts {
     pub dropped: u64,
 }
 
+#[derive(Debug, Default)]
+pub(crate) struct ReceiveDrops {
+    /// `rx_missed_errors` or `rx_fifo_errors`.
+    pub(crate) missed: u64,
+    /// `rx_dropped`.
+    pub(crate) dropped: u64,
+}
+
 impl Netlink {
     /// The device called `name`, or `None` if the namespace has none.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, Error> {
@@ -112,18 +120,18 @@ impl Netlink {
         }
     }
 
-    /// The received frames that the device dropped for lack of buffers (`rx_missed_errors`,
-    /// `rx_fifo_errors`).
-    pub fn receive_overruns(&mut self, index: u32) -> Result<u64, Error> {
+    /// The received frames that the device or the kernel dropped.
+    pub(crate) fn receive_drops(&mut self, index: u32) -> Result<ReceiveDrops, Error> {
         let attributes = self.query_link_message(index, None)?.attributes;
-        let overruns = attributes.iter().find_map(|attribute| match attribute {
-            // Some drivers count a frame in both.
-            LinkAttribute::Stats64(counters) => {
-                Some(counters.rx_missed_errors.max(counters.rx_fifo_errors))
-            }
+        let drops = attributes.iter().find_map(|attribute| match attribute {
+            LinkAttribute::Stats64(counters) => Some(ReceiveDrops {
+                // Some drivers count a frame in both.
+                missed: counters.rx_missed_errors.max(counters.rx_fifo_errors),
+                dropped: counters.rx_dropped,
+            }),
             _ => None,
         });
-        Ok(overruns.unwrap_or(0))
+        Ok(drops.unwrap_or_default())
     }
 
     /// How often the device has lost its carrier. The count wraps.

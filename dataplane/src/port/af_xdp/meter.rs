@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
 use super::socket::SocketPair;
@@ -87,6 +88,18 @@ impl Meter {
         match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
             SocketState::Open(sockets) => sockets.rx_fd.try_clone().ok(),
             SocketState::Closed(_) => None,
+        }
+    }
+
+    /// Makes a zero-copy driver look at the fill ring, as ice does not when its link comes up.
+    /// Unlike recv(2), poll(2) also wakes a driver that has not asked for receive buffers.
+    pub fn wake_driver(&self) {
+        if let SocketState::Open(sockets) =
+            &*self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        {
+            // A failure means that the link is down again, and another event follows.
+            let _ =
+                poll(&mut [PollFd::new(&sockets.rx_fd, PollFlags::IN)], Some(&Timespec::default()));
         }
     }
 

@@ -21,6 +21,9 @@ const HAS_METADATA: u32 = 1 << 1;
 /// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
 pub(super) const MAX_WAKEUPS: u32 = 16;
 
+/// The shortest frame that Intel's cards can send. Their drivers pad only the kernel's frames.
+const MIN_FRAME_LEN: usize = 17;
+
 enum TransmitError {
     Full,
     Failed,
@@ -111,7 +114,7 @@ impl AfXdp {
         mut packet: Packet,
         pool: &mut Pool,
     ) -> Result<(Packet, bool), (Packet, TransmitError)> {
-        if packet.len() < ethernet::HEADER_LEN {
+        if packet.len() < MIN_FRAME_LEN && !pad(&mut packet) {
             return Err((packet, TransmitError::Failed));
         }
         if self.umem_layout.tx_metadata && packet.headroom() < METADATA_LEN {
@@ -214,4 +217,15 @@ fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, Tr
             Err((packet, TransmitError::Failed))
         }
     }
+}
+
+/// Appends zeros to a short frame. Fails if the frame lacks its header.
+#[cold]
+fn pad(packet: &mut Packet) -> bool {
+    let length = packet.len();
+    let is_padded = length >= ethernet::HEADER_LEN && packet.set_len(MIN_FRAME_LEN);
+    if is_padded {
+        packet.data_mut()[length..].fill(0);
+    }
+    is_padded
 }

@@ -2,18 +2,23 @@
 //! changes that require opening them again.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use dataplane::port::af_xdp::{AfXdp, Binding};
 use dataplane::wire::vlan::Vid;
 use netdev::ethtool::{self, Queues};
 use netdev::netlink::Link;
 use netdev::netns::Netns;
+use netdev::overruns::Overruns;
 use netdev::xdp::Rule;
 
 use super::program::AttachedProgram;
 use super::{BackendReason, IoBackend, IoBackendError};
 use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
+
+/// How often a card's overruns are read. Some drivers take a millisecond to answer.
+const OVERRUN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A device that receives by AF_XDP.
 #[derive(Debug)]
@@ -30,12 +35,22 @@ pub struct Receiver {
     pub(super) fallback_reason: Option<String>,
     /// Whether the XDP program passes unencrypted VXLAN to the kernel's VXLAN device.
     pub(super) passes_vxlan: bool,
+    /// When the card's overruns were last read, and their count.
+    overruns: Option<(Instant, u64)>,
 }
 
 impl Receiver {
     pub(super) fn new(link: Link, vlan: Option<Vid>, passes_vxlan: bool) -> Self {
         let queue_counts = Queues { receive: 0, send: 0 };
-        Self { link, vlan, queue_counts, multi_buffer: false, fallback_reason: None, passes_vxlan }
+        Self {
+            link,
+            vlan,
+            queue_counts,
+            multi_buffer: false,
+            fallback_reason: None,
+            passes_vxlan,
+            overruns: None,
+        }
     }
 
     /// Builds the AF_XDP backend from one or more sockets. During a hot restart, the XDP program is
@@ -73,6 +88,18 @@ impl Receiver {
     pub(super) fn has_changed_queues(&self, netns: &Netns) -> bool {
         // A failed query counts as no change; the next call repeats it.
         count_queues(netns, &self.link).is_ok_and(|current| current != self.queue_counts)
+    }
+
+    /// The frames that the card has dropped for lack of buffers since the last reading. In
+    /// zero-copy mode no socket counts those.
+    pub(super) fn take_overruns(&mut self, netns: &Netns) -> u64 {
+        let is_due = self.overruns.is_none_or(|(at, _)| at.elapsed() >= OVERRUN_INTERVAL);
+        if self.link.kind.is_some() || !is_due {
+            return 0;
+        }
+        let Ok(Some(count)) = netns.within(|| Overruns::of(&self.link)?.read()) else { return 0 };
+        let previous = self.overruns.replace((Instant::now(), count));
+        previous.map_or(0, |(_, previous)| count.saturating_sub(previous))
     }
 
     pub(super) fn is_valid_for(&self, link: &Link) -> bool {

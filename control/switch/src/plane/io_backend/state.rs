@@ -197,6 +197,15 @@ impl IoBackend {
         self.receivers().any(|receiver| receiver.has_changed_queues(netns))
     }
 
+    /// The new overruns of the cards that receive by AF_XDP.
+    pub(in crate::plane) fn take_overruns(&mut self, netns: &Netns) -> u64 {
+        let of_device = |part: &mut Self| match part {
+            Self::Xdp { receiver, .. } => receiver.take_overruns(netns),
+            _ => 0,
+        };
+        self.device_backends_mut().iter_mut().map(of_device).sum()
+    }
+
     /// Why the backend must be reopened, after the device has changed from `before` to `now` or its
     /// lower devices have changed.
     pub(in crate::plane) fn reason_to_reopen(

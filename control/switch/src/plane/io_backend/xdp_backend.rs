@@ -3,7 +3,7 @@
 
 use dataplane::port::af_packet::socket::Frames;
 use dataplane::port::af_xdp::{AfXdp, Binding, Mode};
-use netdev::ethtool::{MERGING, Queues, TAG_STRIPPING};
+use netdev::ethtool::{self, MERGING, Queues, TAG_STRIPPING};
 use netdev::netlink::{Link, Netlink};
 use netdev::sysfs;
 use netdev::xdp::{self, InheritedPins};
@@ -17,6 +17,7 @@ use super::{
     BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, packet_queues,
     vxlan_queues,
 };
+use crate::plane::fill::Consumer;
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads;
 
@@ -139,6 +140,14 @@ fn serving_worker_count(
     Ok(duplex_worker_count(Queues { send: tx_count, ..queue_counts }, request.workers.len()))
 }
 
+fn fill_consumer(request: &OpenRequest<'_>, link: &Link) -> Result<Consumer, IoBackendError> {
+    if link.kind.is_some() {
+        return Ok(if request.is_own_device { Consumer::OwnVeth } else { Consumer::Virtual });
+    }
+    let ring = request.netns.run(|| ethtool::receive_ring(&link.name))??;
+    Ok(Consumer::Card(ring.map_or(0, |ring| ring.current as usize)))
+}
+
 /// Attaches the program to one device, and adds its queues to `sockets`.
 fn open_device(
     request: &OpenRequest<'_>,
@@ -164,7 +173,8 @@ fn open_device(
         if sockets.tx_sockets.is_empty() {
             sockets.worker_count = serving_worker_count(request, link, queue_counts)?;
         }
-        let fill_frames = request.resources.reserve_fill(queue_counts.receive)?;
+        let consumer = fill_consumer(request, link)?;
+        let fill_frames = request.resources.reserve_fill(queue_counts.receive, consumer)?;
         let binder = QueueBinder {
             request,
             link,

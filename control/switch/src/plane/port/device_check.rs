@@ -99,6 +99,9 @@ impl DeviceCheck<'_> {
             }
             Some(new_link) => {
                 let reason = backend.reason_to_reopen(&netns, link, &new_link);
+                if new_link.carrier && host_device.is_some() {
+                    backend.socket_stats().for_each(|socket| socket.wake_driver());
+                }
                 *link = new_link;
                 reason
             }

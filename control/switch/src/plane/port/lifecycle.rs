@@ -160,6 +160,7 @@ impl Port {
         } else if had_carrier && !self.has_carrier() {
             plane.mac_table.flush_while_down(self.id(), || !self.has_carrier_now(plane));
         }
+        self.count_overruns(plane);
         self.leave_lost_netns();
         self.serve_session(plane)?;
         self.refresh(plane)
