@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use rustix::ioctl::{Opcode, Setter, ioctl};
+use rustix::ioctl::{Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use thiserror::Error;
 use zerocopy::IntoBytes;
@@ -338,7 +338,7 @@ impl<'a> Request<'a> {
 
     /// Runs a command. The kernel writes its result into `words`.
     fn ioctl_command(&self, operation: &'static str, words: &mut [u32]) -> Result<(), Error> {
-        let request =
+        let mut request =
             InterfaceRequest { name: self.name, data: words.as_mut_ptr(), union_padding: [0; 2] };
         // SAFETY: the request has the layout of `struct ifreq`, and its pointer stays valid for
         // the call. What the kernel writes behind it is bounded by the number of blocks in the
@@ -346,7 +346,8 @@ impl<'a> Request<'a> {
         // (channels, rings, the hash, pause, the driver), or is a set of strings or statistics, for
         // which the caller made room: see `MAX_STRINGS`.
         let result = unsafe {
-            let command = Setter::<SIOCETHTOOL, InterfaceRequest>::new(request);
+            // A `Setter` would promise the compiler that the call writes no memory.
+            let command = Updater::<SIOCETHTOOL, InterfaceRequest>::new(&mut request);
             ioctl(&self.socket, command)
         };
         result.map_err(|errno| os_error(operation, self.device, errno.into()))
