@@ -106,9 +106,11 @@ pub(crate) fn check_cipher_library(setup: &Setup) -> Option<Check> {
     setup.peers.iter().find(|peer| peer.is_encrypted)?;
     let check = Check::new("cipher", "library");
     Some(match Implementation::lacks_faster_library() {
-        true => check
-            .ok("the fastest installed is aws-lc. Intel's IPsec library (libipsec-mb2 or \
-             intel-ipsec-mb) would encrypt small packets about twice as fast"),
+        true => {
+            check.ok("the fastest installed is aws-lc. Intel's IPsec library (libipsec-mb2 or \
+             intel-ipsec-mb) would encrypt small packets about three times as fast, and long ones \
+             1.3 to 2 times")
+        }
         false => check.ok(format!("the fastest is {}", Implementation::fastest())),
     })
 }

@@ -2,9 +2,8 @@
 
 use std::sync::OnceLock;
 
-use super::ipsec_mb::{self, Library};
 use super::known_answers::VECTORS;
-use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};
+use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc, ipsec_mb};
 
 static CHOSEN: OnceLock<Implementation> = OnceLock::new();
 
@@ -21,20 +20,20 @@ pub enum Implementation {
 
 impl Implementation {
     /// The implementations that this host has and that pass the self-test. The test uses published
-    /// vectors, compares with AWS-LC at many lengths, and takes about a millisecond.
+    /// vectors, compares with AWS-LC at many lengths, and takes a few milliseconds.
     pub fn usable() -> impl Iterator<Item = Self> {
         [Self::AwsLc, Self::IpsecMb].into_iter().filter(|found| found.is_usable())
     }
 
-    /// The fastest of the [usable](Self::usable) implementations.
+    /// The fastest of the [usable](Self::usable) implementations. Intel's library has been faster
+    /// in every measured version, with and without AVX-512.
     pub fn fastest() -> Self {
-        let is_library = Library::is_faster(Library::get()) && Self::IpsecMb.is_usable();
-        if is_library { Self::IpsecMb } else { Self::AwsLc }
+        if Self::IpsecMb.is_usable() { Self::IpsecMb } else { Self::AwsLc }
     }
 
-    /// Whether installing Intel's library, or a newer version, would make AES-GCM faster.
+    /// Whether installing a tested version of Intel's library would make AES-GCM faster.
     pub fn lacks_faster_library() -> bool {
-        Library::is_faster(None) && Self::fastest() == Self::AwsLc
+        ipsec_mb::has_aes_ni() && Self::fastest() == Self::AwsLc
     }
 
     /// The implementation for new keys: AWS-LC, unless the process has [selected](Self::choose)

@@ -19,6 +19,7 @@ const SONAMES: [&str; 2] = ["libIPSec_MB.so.2", "libIPSec_MB.so.1"];
 /// The major and minor versions that have been tested. They agree on the layouts below.
 const TESTED_VERSIONS: [(u32, u32); 3] = [(1, 3), (1, 5), (2, 0)];
 
+/// `None` if no tested version is installed, or the processor cannot run the library.
 static LIBRARY: LazyLock<Option<Library>> =
     LazyLock::new(|| SONAMES.into_iter().filter(|_| has_aes_ni()).find_map(Library::load));
 
@@ -58,25 +59,12 @@ struct KeyData(Zeroizing<[u8; 1280]>);
 type Context = MaybeUninit<[u64; 11]>;
 
 /// The loaded library.
-pub(super) struct Library {
-    version: (u32, u32),
+struct Library {
     manager: Manager,
     _handle: libloading::Library,
 }
 
 impl Library {
-    /// `None` if no tested version is installed, or the processor cannot run it.
-    pub(super) fn get() -> Option<&'static Self> {
-        LIBRARY.as_ref()
-    }
-
-    /// Whether the library would be faster than AWS-LC. Before version 1.5 it uses VAES only with
-    /// AVX-512, whereas AWS-LC also uses VAES with AVX2.
-    pub(super) fn is_faster(library: Option<&Self>) -> bool {
-        let is_old = library.is_some_and(|library| library.version < (1, 5));
-        has_aes_ni() && !(is_old && has_vaes_without_avx512())
-    }
-
     fn load(soname: &str) -> Option<Self> {
         type Version = unsafe extern "C" fn() -> c_uint;
         type Allocate = unsafe extern "C" fn(flags: u64) -> *mut Manager;
@@ -88,8 +76,7 @@ impl Library {
         unsafe {
             let handle = libloading::Library::new(soname).ok()?;
             let number = handle.get::<Version>("imb_get_version").ok()?();
-            let version = (number >> 16, number >> 8 & 0xff);
-            if !TESTED_VERSIONS.contains(&version) {
+            if !TESTED_VERSIONS.contains(&(number >> 16, number >> 8 & 0xff)) {
                 return None;
             }
             let allocate = *handle.get::<Allocate>("alloc_mb_mgr").ok()?;
@@ -99,7 +86,7 @@ impl Library {
             initialise(allocated.as_ptr(), std::ptr::null_mut());
             let manager = allocated.read();
             free(allocated.as_ptr());
-            Some(Self { version, manager, _handle: handle })
+            Some(Self { manager, _handle: handle })
         }
     }
 }
@@ -119,7 +106,7 @@ impl ExpandedKey {
             (Cipher::Aes256Gcm, 32) => 2,
             _ => return None,
         };
-        let Manager { encrypt, decrypt, expand, .. } = &Library::get()?.manager;
+        let Manager { encrypt, decrypt, expand, .. } = &LIBRARY.as_ref()?.manager;
         let mut data = Box::new(KeyData([0; _].into()));
         // SAFETY: the key has the length that this function reads.
         unsafe { expand[index]?(key.as_ptr(), &raw mut *data) };
@@ -163,25 +150,12 @@ impl AeadOperations for ExpandedKey {
     }
 }
 
-cfg_select! {
-    target_arch = "x86_64" => {
-        use std::is_x86_feature_detected as has;
-
-        fn has_aes_ni() -> bool {
-            has!("aes") && has!("pclmulqdq") && has!("avx")
+/// Whether the library runs on this processor.
+pub(super) fn has_aes_ni() -> bool {
+    cfg_select! {
+        target_arch = "x86_64" => {
+            is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq") && is_x86_feature_detected!("avx")
         }
-
-        fn has_vaes_without_avx512() -> bool {
-            has!("vaes") && !has!("avx512f")
-        }
-    }
-    _ => {
-        fn has_aes_ni() -> bool {
-            false
-        }
-
-        fn has_vaes_without_avx512() -> bool {
-            false
-        }
+        _ => { false }
     }
 }

@@ -168,7 +168,7 @@ keys! {
     /// until it has been idle for a second. That lowers the latency, and takes the whole core.
     dedicated_cores: bool = BOOLEAN, default: false;
     /// [The library for AES-GCM](encryption.md#cipher-libraries) in ESP. auto is Intel's IPsec
-    /// library where that is installed and faster, and otherwise AWS-LC.
+    /// library where that is installed, and otherwise AWS-LC.
     crypto: Crypto = CRYPTO_FORMAT, default: "auto", restart: host.crypto;
     /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,
     /// workers forward every packet.
