@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-/// Installs a plugin that names no version, like those before 0.5.0.
+/// Installs a plugin that names no version.
 const INSTALL_OLD_PLUGIN: &str = r"
     heddle docker-plugin --managed /tmp/plugin && sed -i s/HEDDLE_VERSION/OTHER/ /tmp/plugin/config.json &&
     docker plugin create heddle:swarm /tmp/plugin && docker plugin enable heddle:swarm

@@ -68,7 +68,7 @@ fn a_veth_has_one_queue_and_one_socket_for_any_number_of_workers() {
     assert_eq!(private_netns.proc_net("packet").lines().skip(1).count(), 2);
 }
 
-/// With AF_XDP, the veth gets a queue per worker, as every veth did before version 0.4.0.
+/// With AF_XDP, the veth gets a queue per worker.
 #[test]
 fn a_veth_keeps_its_routes_whatever_its_number_of_queues() {
     let mut testbed = Testbed::start(plan(Kind::VethXdp, "[0, 1]"));
