@@ -200,7 +200,6 @@ impl Switch {
 
     /// Applies `host.dedicated_cores`.
     pub fn set_dedicated_cores(&mut self, are_dedicated: bool) -> Result<(), SwitchError> {
-        self.plane.set_dedicated_fill_depth(are_dedicated);
         for worker in self.plane.workers() {
             worker
                 .ask(move |worker| worker.set_dedicated(are_dedicated))

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The most frames for a queue of heddle's own veths: 4 MiB.
-const MAX_FILL_DEPTH: usize = 1024;
-/// The same with `dedicated_cores`, for longer bursts. It leaves less for the queues of later ports.
-const MAX_DEDICATED_FILL_DEPTH: usize = 2048;
+/// Beyond this many frames, a queue of heddle's own veths takes only half of its share, since
+/// hundreds of them may follow.
+const AMPLE_FILL_DEPTH: usize = 1024;
 const MIN_FILL_DEPTH: usize = 8;
 /// The frames for a queue of one of the host's devices. mlx5 posts buffers in groups of 64 or not at
 /// all, and needs a second group to receive while the first is replaced.
@@ -42,7 +41,6 @@ pub struct Exhausted {
 pub(super) struct Budget {
     frames: usize,
     worker_count: usize,
-    max_depth: usize,
     reserved: Arc<GrantTotals>,
 }
 
@@ -64,12 +62,7 @@ pub struct Grant {
 impl Budget {
     pub(super) fn new(frames: usize, workers: usize) -> Self {
         let worker_count = workers.max(1);
-        Self { frames, worker_count, max_depth: MAX_FILL_DEPTH, reserved: Arc::default() }
-    }
-
-    /// Applies `dedicated_cores` to later reservations.
-    pub(super) fn set_dedicated(&mut self, is_dedicated: bool) {
-        self.max_depth = if is_dedicated { MAX_DEDICATED_FILL_DEPTH } else { MAX_FILL_DEPTH };
+        Self { frames, worker_count, reserved: Arc::default() }
     }
 
     /// Reserves the same number of frames for each queue of a new device.
@@ -88,7 +81,9 @@ impl Budget {
         let share = free / (2 * existing_queues + per_worker + 2);
         let (least, most) = DEVICE_FILL_DEPTHS.into_inner();
         let (wanted, required) = match by {
-            Consumer::OwnVeth => (share.clamp(MIN_FILL_DEPTH, self.max_depth), MIN_FILL_DEPTH),
+            Consumer::OwnVeth => {
+                (share.min((share / 2).clamp(AMPLE_FILL_DEPTH, most)), MIN_FILL_DEPTH)
+            }
             // Many virtual devices must not use up what is kept.
             Consumer::Virtual => {
                 (share.min(most).max(least.min(free / per_worker)), MIN_FILL_DEPTH)
@@ -150,18 +145,11 @@ mod tests {
         let budget = Budget::new(40_000, 2);
         let reservations: Vec<_> = std::iter::from_fn(|| reserve(&budget, 2)).collect();
         let depths: Vec<_> = reservations.iter().map(Grant::depth).collect();
-        assert_eq!(depths[0], 1024);
+        assert_eq!(depths[..3], [2500, 1250, 1024]);
         assert!(depths[9] > 256 && depths[66] > 16, "{depths:?}");
         assert!(depths.is_sorted_by(|depth, next| depth >= next));
         assert!(depths.len() > 512, "{}", depths.len());
         assert_eq!(depths.last(), Some(&8));
-    }
-
-    #[test]
-    fn dedicated_cores_double_the_depth_of_the_first_queues() {
-        let mut budget = Budget::new(40_000, 2);
-        budget.set_dedicated(true);
-        assert_eq!(reserve(&budget, 2).map(|grant| grant.depth()), Some(2048));
     }
 
     #[test]
@@ -226,7 +214,7 @@ mod tests {
                 let total: usize = reserved.iter().map(|grant| grant.queues * grant.fill_depth as usize).sum();
                 prop_assert_eq!(total, budget.reserved.frames.load(Relaxed));
                 prop_assert!(total <= frames);
-                prop_assert!(reserved.iter().all(|grant| (8..=1024).contains(&grant.depth())));
+                prop_assert!(reserved.iter().all(|grant| (8..=4096).contains(&grant.depth())));
             }
         }
     }

@@ -156,11 +156,6 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// Applies `host.dedicated_cores` to the AF_XDP ports that open from now on.
-    pub(crate) fn set_dedicated_fill_depth(&mut self, is_dedicated: bool) {
-        self.resources.fill_budget.set_dedicated(is_dedicated);
-    }
-
     /// The workers, by number.
     pub fn workers(&self) -> &[Handle<Switch>] {
         &self.workers.handles
