@@ -84,8 +84,7 @@ fn a_start_without_records_keeps_the_published_ports_of_other_hosts() {
     round_trip(&mut open(&client, port));
 }
 
-/// The first process has no ACLs, so it leaves no table of their flows, like a version before
-/// 0.3.0.
+/// The first process has no ACLs, so it leaves no table of their flows.
 #[test]
 fn a_start_without_acl_flows_applies_the_rules_of_each_connections_initiator() {
     let plan = |client_acl: &str, server_acl: &str| {

@@ -104,6 +104,8 @@ pub(super) fn heddle_machine_direct(testbed: &Testbed<'_>) -> ConnectResult {
 /// Both containers are machines behind LAN ports. `keys` end the service's table.
 fn heddle_balancer(testbed: &Testbed<'_>, keys: &str) -> ConnectResult {
     let mut toml = network::network_toml(NETWORK.name, "bridge", &NETWORK.subnets_toml());
+    let [gateway, gateway6] = NETWORK.gateways();
+    toml += &format!("gateway = \"{gateway}\"\ngateway6 = \"{gateway6}\"\n");
     for port in PORTS {
         toml += &format!(
             "\n[[port]]\nname = \"{port}\"\nnetwork = \"{}\"\nkind = \"device\"\n\

@@ -167,7 +167,7 @@ impl Run {
         let Pod { name, list, .. } = &self.pods[&number];
         let results = self.call("CHECK", &name.clone(), &list.clone());
         // The reference plugins also fail for what later ones have changed, and before version
-        // 0.4.0.
+        // 0.4.0 of the CNI specification.
         assert!(results[0].is_err() || results[1].is_ok(), "{results:?}");
     }
 
