@@ -92,8 +92,9 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     let mut host_streams = pair.connect_through_hosts();
     for upgraded_host in order {
         let old_objects = hosts[0].fetch_objects().unwrap();
-        let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
-        assert!(reopened_ports.is_empty(), "{reopened_ports:?}");
+        // No port is reopened. The file has no `defaults`, so the upgrade names the wider one.
+        let notes = hosts[upgraded_host].upgrade(&heddle());
+        std::assert_matches!(&notes[..], [note] if note.contains("`cluster_dns = false`"));
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
