@@ -107,7 +107,8 @@ fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Dura
 
 fn large_network_toml(driver: &str, ports: u32) -> String {
     let ports = (0..ports).map(|port| network::memory_port_toml("large", &format!("m{port}")));
-    network::network_toml("large", driver, "[\"10.0.0.0/14\"]") + &ports.collect::<String>()
+    let vni = if driver == "overlay" { "vni = 5003\n" } else { "" };
+    network::network_toml("large", driver, "[\"10.0.0.0/14\"]") + vni + &ports.collect::<String>()
 }
 
 pub(super) fn large_overlay_toml(remote_count: u32) -> String {
