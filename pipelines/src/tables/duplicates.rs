@@ -243,9 +243,9 @@ mod loom_tests {
                 belongs: Some(PortId(n.into())),
                 outcome: Outcome::Damped(Tick(n.into())),
             };
-            log.note(event(1), Tick(1));
+            log.record(event(1), Tick(1));
             let writer_log = log.clone();
-            let writer = thread::spawn(move || writer_log.note(event(9), Tick(9)));
+            let writer = thread::spawn(move || writer_log.record(event(9), Tick(9)));
             if let Some((_, record)) = log.iter().next() {
                 let n = u8::try_from(record.last.0).unwrap();
                 assert_eq!((record.sighting, record.count), (event(n), 1));
