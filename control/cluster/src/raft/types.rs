@@ -63,7 +63,7 @@ pub fn config(entries: u64) -> Config {
         // Otherwise a leader never repairs a follower whose log was restored from a copy.
         allow_log_reversion: Some(true),
         // A restarted leader waits for an election. Its log may have been rolled back, and another
-        // manager may lead by now.
+        // manager may be the leader.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: 30_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(entries),
