@@ -1,5 +1,5 @@
-/* Finds and updates TCP entries in the workers' conntrack tables. `pipelines/src/tables/conntrack` describes their
- * layout and locking, and supplies the parameters and the state machine. A program never evicts, remaps a port or
+/* Finds and updates TCP and UDP entries in the workers' conntrack tables. `pipelines/src/tables/conntrack` describes
+ * their layout and locking, and supplies the parameters and the state machine. A program never evicts, remaps a port or
  * waits: it leaves such a packet to a worker.
  *
  * Words are addressed by their number in the BPF array; zero stands for none. Scans have no branches, so that the
@@ -56,15 +56,16 @@ INLINE u64 folded_mul(u64 a, u64 b)
     return a * b ^ (a_high * b_high + (cross >> 32) + (middle >> 32));
 }
 
-/* As `Key::hash`. The programs handle no SNAT entries, so HASH_SNAT is clear in every hash and tag. */
+/* As `Key::hash`, for a DNAT entry. */
 INLINE u64 hash_tuple(const struct conntrack *conntrack, const struct tuple *tuple, u64 is_reply)
 {
     const u64 *key = conntrack->parameters->key;
     const struct socket *client = &tuple->client, *server = &tuple->server;
     u64 addresses = folded_mul(client->high ^ key[0], client->low ^ key[1]) ^
                     folded_mul(server->high ^ key[2], server->low ^ key[3]);
-    u64 other_fields = FIELD_PREP(TUPLE_PROTOCOL, IPPROTO_TCP) | FIELD_PREP(TUPLE_SEGMENT, tuple->segment) |
-                       FIELD_PREP(TUPLE_CLIENT_PORT, client->port) | FIELD_PREP(TUPLE_SERVER_PORT, server->port);
+    u64 other_fields = FIELD_PREP(TUPLE_PROTOCOL, conntrack->parameters->protocol) |
+                       FIELD_PREP(TUPLE_SEGMENT, tuple->segment) | FIELD_PREP(TUPLE_CLIENT_PORT, client->port) |
+                       FIELD_PREP(TUPLE_SERVER_PORT, server->port);
     u64 hash = folded_mul(folded_mul(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
     return (hash & ~(u64)(HASH_SNAT | HASH_REPLY)) | is_reply * HASH_REPLY;
 }
@@ -77,19 +78,12 @@ INLINE u64 choice(u64 hash, int is_second, u64 count)
 
 INLINE u64 state_tag(u64 hash)
 {
-    return FIELD_GET(STATE_TAG, hash * GOLDEN_RATIO) & ~(u64)HASH_SNAT;
+    return (FIELD_GET(STATE_TAG, hash * GOLDEN_RATIO) & ~(u64)HASH_SNAT) | (hash & HASH_SNAT);
 }
 
 INLINE u64 index_tag(u64 hash)
 {
-    return FIELD_GET(INDEX_TAG, hash * GOLDEN_RATIO) & ~(u64)HASH_SNAT;
-}
-
-/* 1 if a difference is negative, and otherwise 0. The barrier keeps the compiler from turning it into a branch. */
-INLINE u64 is_negative(u64 difference)
-{
-    barrier_var(difference);
-    return difference >> 63;
+    return (FIELD_GET(INDEX_TAG, hash * GOLDEN_RATIO) & ~(u64)HASH_SNAT) | (hash & HASH_SNAT);
 }
 
 /* Zero. A load from an address that includes it is ordered after the load of `value`, also on arm64. It stands in for
@@ -209,7 +203,7 @@ INLINE u64 slot_number(const struct conntrack *conntrack, u64 state_word)
     return (state_word - conntrack->parameters->first_bucket_word) / BUCKET_WORDS * WAYS + state_word % WAYS;
 }
 
-/* The phase after a packet, with ESTABLISHED_FLAG. */
+/* The phase after a packet, with ESTABLISHED_FLAG. Zero if a worker has to see the packet. */
 INLINE u64 transition(const struct conntrack *conntrack, u64 state, int is_reply, u64 tcp_flags)
 {
     const struct conntrack_parameters *parameters = conntrack->parameters;
@@ -220,14 +214,15 @@ INLINE u64 transition(const struct conntrack *conntrack, u64 state, int is_reply
 
 INLINE int is_established(const struct conntrack *conntrack, u64 state)
 {
-    /* A SYN does not change that. */
+    /* A SYN does not change that. A datagram flow counts from its first reply on. */
     return transition(conntrack, state, 0, TCPHDR_SYN) & ESTABLISHED_FLAG;
 }
 
 INLINE int is_closed(const struct conntrack *conntrack, u64 state)
 {
-    /* A SYN changes no other phase. */
-    return (transition(conntrack, state, 0, TCPHDR_SYN) & ~ESTABLISHED_FLAG) != phase_of(state);
+    /* A SYN changes no other phase, apart from the first with direct routing. */
+    u64 change = (transition(conntrack, state, 0, TCPHDR_SYN) & ~ESTABLISHED_FLAG) ^ phase_of(state);
+    return change * is_negative(PHASE_OPENING - phase_of(state)) != 0;
 }
 
 /* As `IdleTimeout::seconds`. */

@@ -1,4 +1,4 @@
-/* Adds TCP entries to the workers' conntrack tables, as `pipelines/src/tables/conntrack/insert.rs` does.
+/* Adds entries to the workers' conntrack tables, as `pipelines/src/tables/conntrack/insert.rs` does.
  *
  * The locks keep out only other insertions. Readers take none, and neither do updates and removals of live entries. */
 #pragma once
@@ -38,8 +38,11 @@ INLINE u64 free_index_position(const struct conntrack *conntrack, u64 hash)
         return position + 1;
     volatile u64 *state_word = matches ? word_at(conntrack, indexed_state_word(conntrack, value)) : 0;
     u64 state = state_word ? *state_word : 0;
-    int has_timed_out = phase_of(state) > PHASE_FILLING && !is_alive(state, conntrack->now);
-    return has_timed_out && !is_established(conntrack, state) ? position + 1 : 0;
+    /* Only TCP has late segments that workers refuse: those of an established or aborted connection. */
+    u64 is_tcp = is_negative(conntrack->parameters->protocol - IPPROTO_UDP);
+    u64 is_refused =
+        is_negative(phase_of(state) - PHASE_FILLING - 1) | is_established(conntrack, state) / ESTABLISHED_FLAG;
+    return matches && !(is_alive(state, conntrack->now) | (is_tcp & is_refused)) ? position + 1 : 0;
 }
 
 /* Marks a free slot as filling, with its next version. Returns that state, or zero.
@@ -123,11 +126,11 @@ INLINE u64 lock_number(const struct conntrack *conntrack, u64 forward, u64 rever
                                 : buckets + choice(reverse, which - BUCKET_LOCKS, buckets * INDEX_LINES);
 }
 
-/* Adds a connection for its SYN, and returns its state word.
+/* Adds a connection for its first packet, and returns its state word.
  *
- * Each lock is tried once. If a worker or another program holds one, or if both choices of a hash are the same, the SYN
- * goes to a worker. A lock does not record its holder, so nobody else may clear one while a program can be here: see
- * `Table::release_abandoned_locks`. */
+ * Each lock is tried once. If a worker or another program holds one, or if both choices of a hash are the same, the
+ * packet goes to a worker. A lock does not record its holder, so nobody else may clear one while a program can be here:
+ * see `Table::release_abandoned_locks`. */
 INLINE u64 insert_connection(const struct conntrack *conntrack, u64 forward, u64 reverse,
                              const struct connection *connection)
 {

@@ -8,7 +8,8 @@
  *   transit veth ── heddle_outer ──┬── TAP ── heddle_host
  *                                  └── parent ── heddle_lan, heddle_parent
  *
- * A guest's TAP is a device of the host, and has the flags of a parent. Its programs are heddle_vm_match and heddle_vm.
+ * A guest's TAP and a port of kind `device` have the flags of a parent. heddle takes all their frames, so their
+ * programs are heddle_vm_match and heddle_vm.
  *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
  * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for a
@@ -22,7 +23,7 @@
 #include "generated/conntrack_parameters.h"
 #include "neighbors.h"
 #ifdef HAS_SERVICE_FLOWS
-#include "services.h"
+#include "balancer.h"
 #endif
 
 /* The socket filter's look-up result for the packet that this CPU is receiving. */
@@ -53,9 +54,12 @@ SEC("maps") struct bpf_map_def verdicts = {BPF_MAP_TYPE_PERCPU_ARRAY, sizeof(u32
 #else
 #define PREFER_TRACKING bpf_tail_call
 #define find_service_flow(skb, table, packet, backlog, ...) ((void)(backlog), MISS)
+#define find_balancer_flow(...) MISS
 SEC("maps") struct bpf_map_def filters = {BPF_MAP_TYPE_PROG_ARRAY, sizeof(u32), sizeof(u32), 1, 0};
 SEC("maps") struct bpf_map_def classifiers = {BPF_MAP_TYPE_PROG_ARRAY, sizeof(u32), sizeof(u32), 2, 0};
-/* Not part of `classifiers`, since a pinned map has to keep its size. */
+/* These are not part of the first two, since a pinned map has to keep its size. */
+SEC("maps") struct bpf_map_def lan_filter = {BPF_MAP_TYPE_PROG_ARRAY, sizeof(u32), sizeof(u32), 1, 0};
+SEC("maps") struct bpf_map_def lan_classifier = {BPF_MAP_TYPE_PROG_ARRAY, sizeof(u32), sizeof(u32), 1, 0};
 SEC("maps") struct bpf_map_def host_classifier = {BPF_MAP_TYPE_PROG_ARRAY, sizeof(u32), sizeof(u32), 1, 0};
 #endif
 
@@ -106,7 +110,7 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
                  u64 now)
 {
     u32 flags = packet->tcp_flags;
-    if (!fits(&flow->decision, packet) ||
+    if (!fits(&flow->decision, packet) || lacks_daemon(table, flow, now) ||
         (now > table->lease_ns && flow->decision.matched.ports && !is_still_in_use(table, flow, now)))
         return 0;
     if (flow->admission == ADMIT_WITH_SYN_ACK) {
@@ -131,19 +135,24 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
     return 1;
 }
 
-/* Whether a flow for any ports leaves out a packet with these, which may be the reply of a return path. */
-INLINE int lacks_ephemeral_port(const struct flow *flow, u32 ports)
+/* As `PortClasses::of`. Branches would multiply the paths that the verifier follows. Only UDP flows have CLASS_DHCP. */
+INLINE u64 port_classes(const struct packet *packet)
 {
-    const u32 highest_bits = bpf_htons(FIRST_EPHEMERAL_PORT) * 0x10001;
-    u64 flags = flow->notes.flags;
-    /* A branch would double the paths that the verifier follows. */
-    u32 ignored = (flags / NOTE_NEEDS_EPHEMERAL_DESTINATION & 1) * SOURCE_PORT;
-    return flags & NOTE_NEEDS_EPHEMERAL_PORT && !(ports & highest_bits & ~ignored);
+    u64 source = bpf_ntohs(source_port(packet->ports)), destination = bpf_ntohs(destination_port(packet->ports));
+    u64 is_low_source = is_negative(source - FIRST_EPHEMERAL_PORT);
+    u64 is_low_destination = is_negative(destination - FIRST_EPHEMERAL_PORT);
+    u64 is_syn = packet->tcp_flags / TCPHDR_SYN & ~packet->tcp_flags / TCPHDR_ACK;
+    u64 is_dhcp = is_in_range(destination, DHCP_SERVER_PORT, DHCP_SERVER_PORT + 2) |
+                  is_in_range(destination, DHCP6_CLIENT_PORT, DHCP6_CLIENT_PORT + 2);
+    u64 is_to_stack =
+        is_in_range(destination, DNS_PORT, DNS_PORT + 1) | is_negative(FIRST_SHARED_PORT - 1 - destination);
+    u64 may_clash = is_negative(FIRST_SHARED_PORT - 1 - source) | (is_syn & is_low_source);
+    return (is_low_source & is_low_destination) * CLASS_NO_EPHEMERAL_PORT | is_low_destination * CLASS_LOW_DESTINATION |
+           is_dhcp * CLASS_DHCP | is_to_stack * CLASS_TO_HOST_STACK | may_clash * CLASS_CLASHING_SOURCE;
 }
-_Static_assert(FIRST_EPHEMERAL_PORT == 1 << 15, "the highest bit of a port tells whether it is ephemeral");
 
-/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Parents and guests have
- * no service flows. */
+/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. Devices with the flags
+ * of a parent have only the service flows of a balancer. */
 INLINE u32 classify(struct __sk_buff *skb, struct table *table, u32 device, const struct bpf_tunnel_key *tunnel,
                     u64 now, int has_worker, int is_guest)
 {
@@ -164,14 +173,16 @@ INLINE u32 classify(struct __sk_buff *skb, struct table *table, u32 device, cons
     struct backlog *of_exact = backlog(table, device, exact);
     struct backlog *own = of_pair;
     u32 slot = find(table, &packet.key, pair);
-    if (slot == MISS || lacks_ephemeral_port(flow_at(table, slot), packet.ports)) {
+    if (slot == MISS || flow_at(table, slot)->notes.flags & port_classes(&packet)) {
         packet.key.ports = packet.ports;
         own = of_exact;
         slot = find(table, &packet.key, exact);
     }
     if (slot != MISS)
         slot = admit(table, flow_at(table, slot), own, &packet, now) ? slot : MISS;
-    else if (!(device & DEVICE_PARENT) && packet.key.protocol == IPPROTO_TCP)
+    else if (device & DEVICE_PARENT)
+        slot = find_balancer_flow(table, &packet, address_bits(skb), has_worker ? of_exact : 0, unmarked, now);
+    else if (packet.key.protocol == IPPROTO_TCP)
         slot = find_service_flow(skb, table, &packet, has_worker ? of_exact : 0, unmarked, now,
                                  !tunnel && !is_from_container, tunnel != 0);
     if (slot != MISS) {
@@ -183,6 +194,13 @@ INLINE u32 classify(struct __sk_buff *skb, struct table *table, u32 device, cons
     __sync_fetch_and_add(&of_pair->missed, packet.parts);
     __sync_fetch_and_add(&of_exact->missed, packet.parts);
     return MISS;
+}
+
+/* Gives an untagged frame the headers and the tag of a flow's result. Returns zero on success. */
+INLINE long edit(struct __sk_buff *skb, const struct decision *decision, const struct patch *patch)
+{
+    return (decision->flags & FLAG_REWRITE && rewrite(skb, decision, patch)) ||
+           (decision->result.tag && push_tag(skb, decision->result.tag));
 }
 
 INLINE int to_container(struct __sk_buff *skb, u32 device)
@@ -230,17 +248,25 @@ INLINE u32 slot_mark(const struct table *table, u32 slot)
  * veth. */
 INLINE int forward_on_host(struct __sk_buff *skb, struct table *table, u32 slot)
 {
+    struct patch patch = {};
+    if (slot & HAS_PATCH) {
+        const volatile struct patch *latest = single_entry(&patches);
+        if (!latest)
+            return TC_ACT_SHOT;
+        patch = *(const struct patch *)latest;
+        barrier_data(&patch);
+        /* A softirq that has preempted this one may have replaced it. */
+        if (latest->packet != address_bits(skb))
+            return TC_ACT_SHOT;
+    }
     const struct decision *decision = &flow_at(table, slot)->decision;
-    if ((decision->matched.tag && bpf_skb_vlan_pop(skb)) || (decision->flags & FLAG_REWRITE && rewrite(skb, decision)))
+    if ((decision->matched.tag && bpf_skb_vlan_pop(skb)) || edit(skb, decision, &patch))
         return TC_ACT_SHOT;
     u32 device = decision->result.device;
-    u32 tag = decision->result.tag;
     if (!(device & DEVICE_ON_HOST)) {
         skb->mark = decision->result.vni ? slot_mark(table, slot) : device;
         return bpf_redirect_peer(table->transit_outer, 0);
     }
-    if (tag && push_tag(skb, tag))
-        return TC_ACT_SHOT;
     return to_host_device(skb, device);
 }
 
@@ -281,9 +307,13 @@ INLINE u32 take_verdict(struct __sk_buff *skb, struct table *flows, u32 device, 
     int is_current = copy.device == device && (copy.stamp & ADDRESS_BITS) == address_bits(skb) &&
                      now - copy.stamp < VERDICT_LIFETIME_NS;
     verdict->device = 0;
-    if (!is_current && !(device & DEVICE_ON_HOST))
+    if (is_current)
+        return copy.slot;
+    if (device & DEVICE_ON_HOST)
+        PREFER_TRACKING(skb, &lan_classifier, 0);
+    else
         PREFER_TRACKING(skb, &classifiers, VETH_CLASSIFIER);
-    return is_current ? copy.slot : classify(skb, flows, device, 0, now, 0, is_guest);
+    return classify(skb, flows, device, 0, now, 0, is_guest);
 }
 
 /* The packet socket filter on heddle's end of a container's veth. */
@@ -295,18 +325,24 @@ SEC("socket") int heddle_filter(struct __sk_buff *skb)
     return filter(skb, skb->ifindex & ~(DEVICE_ON_HOST | DEVICE_PARENT), 0);
 }
 
+#ifndef HAS_SERVICE_FLOWS
 /* The packet socket filter on the parent device of a macvlan or ipvlan network. */
 SEC("socket") int heddle_lan(struct __sk_buff *skb)
 {
     if (skb->pkt_type == PACKET_OUTGOING || skb->pkt_type == PACKET_HOST)
         return 0;
+    PREFER_TRACKING(skb, &lan_filter, 0);
     return filter(skb, skb->ifindex | DEVICE_ON_HOST | DEVICE_PARENT, 0);
 }
+#endif
 
-/* The packet socket filter on a guest's TAP. */
+/* The packet socket filter on a guest's TAP or a port of kind `device`. */
 SEC("socket") int heddle_vm_match(struct __sk_buff *skb)
 {
-    return skb->pkt_type == PACKET_OUTGOING ? 0 : filter(skb, skb->ifindex | DEVICE_ON_HOST | DEVICE_PARENT, 1);
+    if (skb->pkt_type == PACKET_OUTGOING)
+        return 0;
+    PREFER_TRACKING(skb, &lan_filter, 0);
+    return filter(skb, skb->ifindex | DEVICE_ON_HOST | DEVICE_PARENT, 1);
 }
 
 /* The tc ingress program on heddle's end of a container's veth. */
@@ -320,13 +356,10 @@ SEC("classifier") int heddle_veth(struct __sk_buff *skb)
     if (slot == MISS)
         return answer_on_device(skb, flows, device) ? bpf_redirect(device, 0) : TC_ACT_UNSPEC;
     const struct decision *decision = &flow_at(flows, slot)->decision;
-    if (decision->flags & FLAG_REWRITE && rewrite(skb, decision))
+    if (edit(skb, decision, &(struct patch){}))
         return TC_ACT_SHOT;
     if (decision->result.vni)
         return to_device(skb, &flows->underlay, &decision->result);
-    u32 tag = decision->result.tag;
-    if (tag && push_tag(skb, tag))
-        return TC_ACT_SHOT;
     return deliver(skb, flows, decision->result.device);
 }
 
@@ -344,13 +377,15 @@ INLINE int receive_on_host(struct __sk_buff *skb, int is_guest)
     return forward_on_host(skb, flows, slot);
 }
 
+#ifndef HAS_SERVICE_FLOWS
 /* The tc ingress program on the parent device of a macvlan or ipvlan network. */
 SEC("classifier") int heddle_parent(struct __sk_buff *skb)
 {
     return skb->pkt_type == PACKET_HOST ? TC_ACT_UNSPEC : receive_on_host(skb, 0);
 }
+#endif
 
-/* The tc ingress program on a guest's TAP. The filter of `isolate.rs` follows it. */
+/* The tc ingress program on a guest's TAP or a port of kind `device`. The filter of `isolate.rs` follows it. */
 SEC("classifier") int heddle_vm(struct __sk_buff *skb)
 {
     return receive_on_host(skb, 1);
@@ -376,7 +411,7 @@ SEC("classifier") int heddle_tunnel(struct __sk_buff *skb)
         return restore_outer(skb, &flows->underlay, &key) ? TC_ACT_SHOT : bpf_redirect(flows->underlay.tap, 0);
     }
     const struct decision *decision = &flow_at(flows, slot)->decision;
-    if (decision->flags & FLAG_REWRITE && rewrite(skb, decision))
+    if (edit(skb, decision, &(struct patch){}))
         return TC_ACT_SHOT;
     return deliver(skb, flows, decision->result.device);
 }
@@ -393,7 +428,7 @@ SEC("classifier") int heddle_host(struct __sk_buff *skb)
     if (slot == MISS)
         return answer_on_device(skb, flows, device) ? bpf_redirect(skb->ifindex, BPF_F_INGRESS) : TC_ACT_UNSPEC;
     const struct decision *decision = &flow_at(flows, slot)->decision;
-    if (decision->flags & FLAG_REWRITE && rewrite(skb, decision))
+    if (edit(skb, decision, &(struct patch){}))
         return TC_ACT_SHOT;
     skb->mark = decision->result.vni ? slot_mark(flows, slot) : decision->result.device;
     return bpf_redirect(flows->transit_outer, BPF_F_INGRESS);

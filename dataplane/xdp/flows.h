@@ -19,6 +19,25 @@ INLINE int is_daemon_down(const struct table *table, u64 now)
     return lease && now + LEASE_NS - DAEMON_TIMEOUT_NS > lease;
 }
 
+/* 1 if a difference is negative, and otherwise 0. The barrier keeps the compiler from turning it into a branch. */
+INLINE u64 is_negative(u64 difference)
+{
+    barrier_var(difference);
+    return difference >> 63;
+}
+
+/* 1 if `first <= port < end`, and otherwise 0. */
+INLINE u64 is_in_range(u64 port, u64 first, u64 end)
+{
+    return is_negative(first - 1 - port) & is_negative(port - end);
+}
+
+/* 1 if a flow has ended with the daemon, and otherwise 0. */
+INLINE u64 lacks_daemon(const struct table *table, const struct flow *flow, u64 now)
+{
+    return flow->notes.flags / NOTE_NEEDS_DAEMON & is_negative(table->lease_ns - (now + LEASE_NS - DAEMON_TIMEOUT_NS));
+}
+
 INLINE void *single_entry(void *map)
 {
     u32 zero = 0;

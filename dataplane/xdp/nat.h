@@ -10,7 +10,7 @@ SEC("maps") struct bpf_map_def services = {BPF_MAP_TYPE_ARRAY, sizeof(u32), size
 /* The loader substitutes the workers' NAT table. */
 SEC("maps") struct bpf_map_def lines = {BPF_MAP_TYPE_ARRAY, sizeof(u32), LINE_BYTES, 1, BPF_F_MMAPABLE};
 
-_Static_assert(sizeof_field(struct services, nat_conntrack) == sizeof(struct conntrack_parameters),
+_Static_assert(sizeof_field(struct services, nat_conntrack[0]) == sizeof(struct conntrack_parameters),
                "the parameters fit");
 _Static_assert(sizeof_field(struct maglev_table, slot_backends) >= MAGLEV_SLOTS, "every slot has a backend");
 

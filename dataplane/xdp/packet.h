@@ -175,33 +175,48 @@ INLINE int fits(const struct decision *decision, const struct packet *packet)
     return packet->longest <= decision->mtu && packet->mss <= decision->mss;
 }
 
+/* The part of a rewrite that differs between the connections of a service flow. The addresses are XORed with the
+ * packet's, and the other fields are added to those of the flow. */
+struct patch {
+    u32 addresses[2][4];
+    u32 ports, address_csum_delta, port_csum_delta;
+    /* Identifies the packet. */
+    u32 packet;
+};
+
+/* Beside a slot's number: the packet needs a patch too. */
+enum { HAS_PATCH = SLOTS };
+
+SEC("maps") struct bpf_map_def patches = {BPF_MAP_TYPE_PERCPU_ARRAY, sizeof(u32), sizeof(struct patch), 1, 0};
+
 /* Rewrites the ports, and updates the checksum of the TCP or UDP header at `transport`. Returns zero on success. */
-INLINE long rewrite_transport(struct __sk_buff *skb, const struct decision *decision, u32 transport)
+INLINE long rewrite_transport(struct __sk_buff *skb, const struct decision *decision, const struct patch *patch,
+                              u32 transport)
 {
     int is_tcp = decision->result.protocol == IPPROTO_TCP;
-    const u32 *ports = &decision->result.ports;
+    /* A service flow keeps the client's port, for which it has zero. Only the other port is then stored. */
+    u32 ports = decision->result.ports | patch->ports;
+    u32 skipped = sizeof(be16) * is_negative((u64)(ports & SOURCE_PORT) - 1);
+    ports >>= 8 * skipped;
     u32 checksum = transport + (is_tcp ? TCP_CHECKSUM_OFFSET : UDP_CHECKSUM_OFFSET);
     u64 flags = is_tcp ? 0 : BPF_F_MARK_MANGLED_0;
-    long failed;
-    /* A service flow keeps the client's port, for which it has zero. */
-    if (!(*ports & SOURCE_PORT))
-        failed = bpf_skb_store_bytes(skb, transport + 2, (const be16 *)ports + 1, 2, 0);
-    else
-        failed = bpf_skb_store_bytes(skb, transport, ports, *ports & DESTINATION_PORT ? 4 : 2, 0);
-    failed |= bpf_l4_csum_replace(skb, checksum, 0, decision->address_csum_delta, flags | BPF_F_PSEUDO_HDR);
-    failed |= bpf_l4_csum_replace(skb, checksum, 0, decision->port_csum_delta, flags);
+    long failed = bpf_skb_store_bytes(skb, transport + skipped, &ports, ports & DESTINATION_PORT ? 4 : 2, 0);
+    failed |= bpf_l4_csum_replace(skb, checksum, 0, decision->address_csum_delta + patch->address_csum_delta,
+                                  flags | BPF_F_PSEUDO_HDR);
+    failed |= bpf_l4_csum_replace(skb, checksum, 0, decision->port_csum_delta + patch->port_csum_delta, flags);
     return failed;
 }
 
 /* A word of a packet's address after a flow. The flow of a published port keeps the client's address, for which both
  * its sides have zero. */
-INLINE u32 new_address(u32 old, const struct decision *decision, int end, int word)
+INLINE u32 new_address(u32 old, const struct decision *decision, const struct patch *patch, int end, int word)
 {
-    return old ^ decision->matched.addresses[end][word] ^ decision->result.addresses[end][word];
+    return old ^ decision->matched.addresses[end][word] ^ decision->result.addresses[end][word] ^
+           patch->addresses[end][word];
 }
 
 /* Returns zero on success. The checksum of IPv4 is updated as in RFC 1624, equation 3. */
-INLINE long rewrite(struct __sk_buff *skb, const struct decision *decision)
+INLINE long rewrite(struct __sk_buff *skb, const struct decision *decision, const struct patch *patch)
 {
     const struct fields *result = &decision->result;
     struct frame frame = {};
@@ -215,20 +230,20 @@ INLINE long rewrite(struct __sk_buff *skb, const struct decision *decision)
         frame.v6.class = result->dscp << 6 | (frame.v6.class & 0x3f);
         frame.v6.ttl -= hops;
         for (int word = 0; word < 4; word++) {
-            frame.v6.source[word] = new_address(frame.v6.source[word], decision, SOURCE, word);
-            frame.v6.destination[word] = new_address(frame.v6.destination[word], decision, DESTINATION, word);
+            frame.v6.source[word] = new_address(frame.v6.source[word], decision, patch, SOURCE, word);
+            frame.v6.destination[word] = new_address(frame.v6.destination[word], decision, patch, DESTINATION, word);
         }
     } else {
         transport = ETH_HLEN + IPV4_HLEN;
         failed = bpf_skb_load_bytes(skb, 2 * ETH_ALEN, &frame.ethertype, sizeof frame.ethertype + IPV4_HLEN);
         u8 class = result->dscp << 2 | (frame.v4.class & INET_ECN_MASK);
-        u32 sum = (u16)~frame.v4.checksum + decision->address_csum_delta + (u16) ~(frame.v4.class << 8) + (class << 8) +
-                  (u16)~hops;
+        u32 sum = (u16)~frame.v4.checksum + decision->address_csum_delta + patch->address_csum_delta +
+                  (u16) ~(frame.v4.class << 8) + (class << 8) + (u16)~hops;
         frame.v4.class = class;
         frame.v4.ttl -= hops;
         frame.v4.checksum = ~fold(sum);
-        frame.v4.source = new_address(frame.v4.source, decision, SOURCE, 0);
-        frame.v4.destination = new_address(frame.v4.destination, decision, DESTINATION, 0);
+        frame.v4.source = new_address(frame.v4.source, decision, patch, SOURCE, 0);
+        frame.v4.destination = new_address(frame.v4.destination, decision, patch, DESTINATION, 0);
     }
     for (int word = 0; word < 3; word++) {
         frame.macs[2 * word] = result->macs[word];
@@ -243,6 +258,6 @@ INLINE long rewrite(struct __sk_buff *skb, const struct decision *decision)
         failed |= bpf_skb_store_bytes(skb, 0, frame.macs, ETH_HLEN + IPV4_HLEN, 0);
     }
     if (decision->flags & FLAG_NAT)
-        failed |= rewrite_transport(skb, decision, transport);
+        failed |= rewrite_transport(skb, decision, patch, transport);
     return failed;
 }

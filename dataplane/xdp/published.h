@@ -35,13 +35,16 @@ INLINE const struct published_row *row_of(const struct services *services, const
 }
 
 /* `head` is the first word of a client's address, as in `struct fields`. */
-INLINE int is_excluded(const struct published_row *row, u64 head)
+INLINE u64 is_excluded(const struct published_row *row, u64 head)
 {
+    /* A term has its highest bit set only if the difference is zero. */
+    u64 matches = 0;
     for (int index = 0; index < EXCLUDED_PREFIXES; index++) {
-        if ((head & row->excluded[index].mask) == row->excluded[index].network)
-            return 1;
+        u64 difference = (head & row->excluded[index].mask) ^ row->excluded[index].network;
+        barrier_var(difference);
+        matches |= ~difference & (difference - 1);
     }
-    return 0;
+    return is_negative(matches);
 }
 
 /* Exchanges a key's source or destination address with `other`. An index that is not a literal would keep the key in
@@ -80,6 +83,20 @@ INLINE long clamp_mss(struct __sk_buff *skb, const struct packet *packet, u16 ms
                                sizeof lowered);
 }
 
+/* The slot of a packet's PUBLISHED_LOOKUP flow, or MISS. Exchanges the client's address in the key with `client`, which
+ * must be zero. `hash` gets that of the remaining key. */
+INLINE u32 find_lookup(struct table *table, struct packet *packet, u64 client[2], u64 *hash, const int is_reply)
+{
+    struct fields *key = &packet->key;
+    swap_address(key, client, is_reply);
+    key->ports = 0;
+    *hash = hash_fields(table, key);
+    key->ports = packet->ports & (is_reply ? SOURCE_PORT : DESTINATION_PORT);
+    *hash = mix_hash(*hash, key->ports);
+    u32 slot = find(table, key, *hash);
+    return slot != MISS && flow_at(table, slot)->admission == PUBLISHED_LOOKUP ? slot : MISS;
+}
+
 /* Passes a packet through conntrack, and returns the slot of the PUBLISHED_TRACKED flow that forwards it, or MISS. The
  * arguments are those of `find_service_flow`. */
 INLINE u32 track_published(struct __sk_buff *skb, struct table *table, struct packet *packet,
@@ -89,14 +106,9 @@ INLINE u32 track_published(struct __sk_buff *skb, struct table *table, struct pa
     if (!LOADED(HAS_NAT))
         return MISS;
     struct fields *key = &packet->key;
-    u64 client[2] = {};
-    swap_address(key, client, is_reply);
-    key->ports = 0;
-    u64 hash = hash_fields(table, key);
-    key->ports = packet->ports & (is_reply ? SOURCE_PORT : DESTINATION_PORT);
-    hash = mix_hash(hash, key->ports);
-    u32 slot = find(table, key, hash);
-    if (slot == MISS || flow_at(table, slot)->admission != PUBLISHED_LOOKUP)
+    u64 client[2] = {}, hash;
+    u32 slot = find_lookup(table, packet, client, &hash, is_reply);
+    if (slot == MISS)
         return MISS;
     const struct services *shared = single_entry(&services);
     if (!shared || must_wait(shared, backlog, now))
@@ -105,7 +117,8 @@ INLINE u32 track_published(struct __sk_buff *skb, struct table *table, struct pa
     if (is_excluded(row, client[0]))
         return MISS;
 
-    const struct conntrack nat = {&lines, (const void *)shared->nat_conntrack, conntrack_time(shared, now)};
+    const struct conntrack nat = {&lines, (const void *)shared->nat_conntrack[TCP_MACHINE],
+                                  conntrack_time(shared, now)};
     const struct connection *entry = (const void *)row->connection;
     be16 client_port = is_reply ? destination_port(packet->ports) : source_port(packet->ports);
     const struct tuple tuple = {

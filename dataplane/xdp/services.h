@@ -3,8 +3,8 @@
 #pragma once
 #include "published.h"
 
-/* Whether the other direction of a packet's connection has its own flow. Overwrites `key`. */
-INLINE int has_reverse_flow(struct table *table, struct fields *key, const struct fields *result, u32 ports)
+/* As `Fields::reversed`, with wildcard ports. */
+INLINE void reverse(struct fields *key, const struct fields *result)
 {
     *key = *result;
     key->ports = 0;
@@ -14,6 +14,12 @@ INLINE int has_reverse_flow(struct table *table, struct fields *key, const struc
         key->macs[word] = result->macs[(word + 1) % 3] >> 16 | result->macs[(word + 2) % 3] << 16;
     __builtin_memcpy(key->addresses[SOURCE], result->addresses[DESTINATION], 16);
     __builtin_memcpy(key->addresses[DESTINATION], result->addresses[SOURCE], 16);
+}
+
+/* Whether the other direction of a packet's connection has its own flow. Overwrites `key`. */
+INLINE int has_reverse_flow(struct table *table, struct fields *key, const struct fields *result, u32 ports)
+{
+    reverse(key, result);
     u32 swapped_ports = ports >> 16 | ports << 16;
     return find_hash(table, mix_hash(hash_fields(table, key), swapped_ports)) != MISS;
 }
@@ -83,7 +89,7 @@ INLINE u32 track(struct table *table, const struct services *services, struct pa
                  u64 unmarked, u64 now, const int has_nat, const int is_reply)
 {
     u32 seconds = conntrack_time(services, now);
-    const struct conntrack nat = {&lines, (const void *)services->nat_conntrack, seconds};
+    const struct conntrack nat = {&lines, (const void *)services->nat_conntrack[TCP_MACHINE], seconds};
     const struct conntrack acl = {&acl_lines, (const void *)services->acl_conntrack, seconds};
     struct translation found = {};
     u32 forwarding =
@@ -153,7 +159,8 @@ INLINE u32 find_service_flow(struct __sk_buff *skb, struct table *table, struct 
     if (slot == MISS && !is_from_host && !is_from_peer)
         return track_published(skb, table, packet, backlog, unmarked, now, FROM_BACKEND);
     struct services *shared = slot == MISS ? 0 : single_entry(&services);
-    if (!shared || may_be_reversed(shared, flow_at(table, slot), packet, is_reply) || must_wait(shared, backlog, now))
+    if (!shared || may_be_reversed(shared, flow_at(table, slot), packet, is_reply) ||
+        lacks_daemon(table, flow_at(table, slot), now) || must_wait(shared, backlog, now))
         return MISS;
     u64 kind = flow_at(table, slot)->admission;
     /* Constant arguments give each case its own copy of `track`, without the branches of the others. */

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | fast path | a bridged packet that no stage reads, except those that it repeats | [`prefilter`] for a run, then [`inspects_packet`] |
 //! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
-//! | offload for any ports | two addresses whose packets no stage reads | [`inspects_pair`], [`required_ephemeral_port`] |
+//! | offload for any ports | the packets between two addresses that no stage reads | [`inspects_pair`], [`inspected_classes`] |
 //! | service flow | two addresses whose packets only NAT and ACLs read | [`only_acls_inspect`], or else [`prevents_service_flows`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A
@@ -22,9 +22,11 @@ use crate::bridge::guest;
 use crate::context::flow_cache::FlowCache;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::nat::return_path::maps_gateway_ports;
 use crate::packet::address::Address;
 use crate::packet::dhcp;
 use crate::packet::headers::split_header;
+use crate::packet::port_classes::PortClasses;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
 use crate::tables::conntrack::{Lookup, Target};
 use crate::tables::port_filter::{self, PortFilter};
@@ -39,8 +41,10 @@ struct Stage {
     prefilter: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
     /// Whether the stage reads a particular packet that has passed `selection`.
     inspects_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
-    /// Whether the stage reads any packet between two addresses, bridged or routed.
+    /// Whether the stage may read every packet between two addresses, bridged or routed.
     inspects_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
+    /// The packets between two addresses that the stage reads otherwise.
+    inspected_classes: fn(&WorkerState, &Tables, &AddressPair) -> PortClasses,
     /// Whether the stage inspects traffic between two addresses in ways that a [service
     /// flow](dataplane::flows::ServiceFlow) cannot repeat.
     prevents_service_flows: fn(&WorkerState, &Tables, &AddressPair) -> bool,
@@ -76,9 +80,11 @@ const INTERCEPT_STAGE: Stage = Stage {
         from.port.features.has(NOT_FORWARDING)
             || flow.protocol == protocol::UDP && dhcp::PORTS.contains(&flow.tuple.destination.port)
     },
-    inspects_pair: |_, tables, pair| pair.protocol == protocol::UDP && pair.has_guest(tables),
-    // The programs of guests' TAPs have no service flows.
-    prevents_service_flows: |_, tables, pair| pair.has_guest(tables),
+    inspects_pair: |_, _, _| false,
+    inspected_classes: |_, _, pair| {
+        PortClasses::NONE.with(PortClasses::DHCP, pair.protocol == protocol::UDP)
+    },
+    prevents_service_flows: |_, _, _| false,
     is_cacheable: false,
     is_in_fast_path: |_, _| false,
 };
@@ -89,15 +95,23 @@ const INTERCEPT_STAGE: Stage = Stage {
 const HOST_STAGE: Stage = Stage {
     prefilter: |_, from| Selection::all_if(from.port.isolation.is_host_port()),
     inspects_packet: |_, _, _| true,
-    inspects_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
-        let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-        let is_gateway =
-            |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
-        let [source, destination] = addresses;
-        let is_host = |id| tables.port(id).isolation.is_host_port();
-        is_host(from) && is_gateway(source)
-            || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
+    inspects_pair: |_, tables, pair| {
+        let AddressPair { ports: [_, to], segment, protocol, addresses: [_, destination] } = *pair;
+        let [is_from_gateway, is_to_gateway] = pair.gateway_ends(tables);
+        let has_peer = pair.ports.iter().any(|id| matches!(tables.port(*id).role, Role::Tunnel(_)));
+        let may_clash = || {
+            protocol != protocol::TCP && maps_gateway_ports(tables, segment, protocol, destination)
+        };
+        (is_from_gateway || is_to_gateway) && has_peer
+            || is_from_gateway && may_clash()
+            || tables.port(to).isolation.is_host_port() && tables.peers.find(destination).is_some()
             || tables.shared_link.as_ref().is_some_and(|shared_link| shared_link.port == to)
+    },
+    inspected_classes: |_, tables, pair| {
+        let [is_from_gateway, is_to_gateway] = pair.gateway_ends(tables);
+        PortClasses::NONE
+            .with(PortClasses::CLASHING_SOURCE, is_from_gateway)
+            .with(PortClasses::TO_HOST_STACK, is_to_gateway)
     },
     prevents_service_flows: |_, tables, pair| {
         let is_kernel_link =
@@ -115,13 +129,10 @@ const ACL_STAGE: Stage = Stage {
     prefilter: |_, from| Selection::all_if(from.has_policy()),
     inspects_packet: |_, _, _| true,
     inspects_pair: |_, tables, pair| pair.has_policy(tables),
+    inspected_classes: |_, _, _| PortClasses::NONE,
     prevents_service_flows: |_, tables, pair| {
-        let ports = pair.ports.map(|port| tables.port(port));
-        let mut policies = ports.iter().filter_map(|port| port.policy.as_deref());
-        // The programs of parents have no service flows, so half of a handshake would need a
-        // worker.
-        let has_parent = ports.iter().any(|port| matches!(port.role, Role::Trunk(_)));
-        policies.any(|policy| policy.marking.is_some() || has_parent)
+        let mut policies = pair.ports.iter().filter_map(|id| tables.port(*id).policy.as_deref());
+        policies.any(|policy| policy.marking.is_some())
     },
     is_cacheable: true,
     // For the flows that it holds, the flow cache is twice as fast.
@@ -167,6 +178,7 @@ const NAT_STAGE: Stage = Stage {
             })
         })
     },
+    inspected_classes: |_, _, _| PortClasses::NONE,
     prevents_service_flows: |_, _, _| false,
     is_cacheable: true,
     is_in_fast_path: |_, _| false,
@@ -174,7 +186,8 @@ const NAT_STAGE: Stage = Stage {
 
 /// The [`return_path`](crate::nat::return_path) stage inspects packets to and from the addresses in
 /// conntrack's filter of tracked addresses, which also holds SNATed endpoints and backends without
-/// a VIP. Of the packets for a client, it mostly reads only [some ports](required_ephemeral_port).
+/// a VIP. Of the packets for a client, it mostly reads only some: a reply goes to a mapped port below
+/// the ephemeral ones, and mostly comes from a server's port below them too.
 const RETURN_PATH_STAGE: Stage = Stage {
     prefilter: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
@@ -195,6 +208,17 @@ const RETURN_PATH_STAGE: Stage = Stage {
             || is_to_client && !is_from_host
             || addresses.iter().any(|address| connections.is_translated(*address, state.tick))
     },
+    inspected_classes:
+        |state, tables, &AddressPair { ports: [from, _], addresses: [_, to], .. }| {
+            let connections = &state.connections;
+            if !connections.has_return_path(to, state.tick)
+                || tables.port(from).isolation.is_host_port()
+            {
+                return PortClasses::NONE;
+            }
+            let has_ephemeral_servers = connections.has_ephemeral_return_path(to, state.tick);
+            PortClasses::NO_EPHEMERAL_PORT.with(PortClasses::LOW_DESTINATION, has_ephemeral_servers)
+        },
     prevents_service_flows: |state, _, pair| {
         pair.addresses
             .iter()
@@ -230,14 +254,6 @@ pub(crate) struct AddressPair {
     pub(crate) segment: SegmentId,
     pub(crate) protocol: u8,
     pub(crate) addresses: [Address; 2],
-}
-
-/// Which port of a packet has to be ephemeral. A later variant admits fewer packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum EphemeralPort {
-    NotRequired,
-    Either,
-    Destination,
 }
 
 struct Flow {
@@ -307,23 +323,15 @@ pub(crate) fn inspects_pair(state: &WorkerState, tables: &Tables, pair: &Address
     STAGES.iter().any(|stage| (stage.inspects_pair)(state, tables, pair))
 }
 
-/// The ephemeral port without which a stage reads a packet between two addresses, even if it ignores
-/// [the others](inspects_pair). A return path's reply goes to a mapped port below that range, and
-/// mostly comes from a server's port below it too.
-pub(crate) fn required_ephemeral_port(
+/// The packets between two addresses that a stage reads, even if it ignores [the
+/// others](inspects_pair).
+pub(crate) fn inspected_classes(
     state: &WorkerState,
     tables: &Tables,
-    &AddressPair { ports: [from, _], addresses: [_, destination], .. }: &AddressPair,
-) -> EphemeralPort {
-    if !state.connections.has_return_path(destination, state.tick)
-        || tables.port(from).isolation.is_host_port()
-    {
-        EphemeralPort::NotRequired
-    } else if state.connections.has_ephemeral_return_path(destination, state.tick) {
-        EphemeralPort::Destination
-    } else {
-        EphemeralPort::Either
-    }
+    pair: &AddressPair,
+) -> PortClasses {
+    let classes = STAGES.iter().map(|stage| (stage.inspected_classes)(state, tables, pair));
+    classes.fold(PortClasses::NONE, PortClasses::or)
 }
 
 /// Whether no stage but that of ACLs [inspects](inspects_pair) two addresses, and a service flow
@@ -334,7 +342,7 @@ pub(crate) fn only_acls_inspect(state: &WorkerState, tables: &Tables, pair: &Add
         && inspecting.count() == 1
         && !(ACL_STAGE.prevents_service_flows)(state, tables, pair)
         && !(RETURN_PATH_STAGE.prevents_service_flows)(state, tables, pair)
-        && !pair.has_guest(tables)
+        && pair.gateway_ends(tables) == [false; 2]
 }
 
 /// Whether a stage prevents service flows between two addresses, so that each connection must be
@@ -348,8 +356,13 @@ pub(crate) fn prevents_service_flows(
 }
 
 impl AddressPair {
-    fn has_guest(&self, tables: &Tables) -> bool {
-        self.ports.iter().any(|port| tables.port(*port).features.has(Features::GUEST))
+    /// Whether the sender, and the receiver, is the host's kernel at the gateway's address.
+    fn gateway_ends(&self, tables: &Tables) -> [bool; 2] {
+        let gateway = tables.segment(self.segment).and_then(|row| row.gateway.as_deref());
+        [0, 1].map(|end| {
+            tables.port(self.ports[end]).isolation.is_host_port()
+                && gateway.is_some_and(|gateway| gateway.owns(self.addresses[end].into()))
+        })
     }
 
     fn has_policy(&self, tables: &Tables) -> bool {

@@ -376,7 +376,7 @@ impl Pipeline for Switch {
             self.decrypt_and_decide::<T>(port, has_offload, batch, verdicts);
         }
         if let Some(installer) = &mut self.installer {
-            installer.revoke_if_newly_tracked(&self.state);
+            installer.revoke_outdated(&mut self.state, self.tables.current());
         }
     }
 

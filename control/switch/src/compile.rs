@@ -316,7 +316,7 @@ fn uplink_row(uplink: &Uplink) -> Port {
         generation: uplink.generation,
         mtu: uplink.mtu,
         learns: true,
-        features: Features::NONE.with(Features::CARD, uplink.has_device()),
+        features: Features::NONE.with(Features::CARD.or(Features::PARENT), uplink.has_device()),
         messages: Some(snooping::message_limiter(LAN_MESSAGE_SHARES)),
         mac_limit: u32::MAX,
         ..Port::default()

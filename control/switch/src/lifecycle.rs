@@ -31,7 +31,7 @@ impl Switch {
             vni.is_none_or(|vni| !incomplete_vnis.contains(&vni))
         });
         self.plane.open_gate()?;
-        self.plane.prepare_balancing(&self.ports, self.inventory.objects());
+        self.plane.prepare_offload(&self.ports, self.inventory.objects());
         self.plane.update_offload_ports(&mut self.ports, false)?;
         self.ports.store_queues(&self.plane);
         self.plane.dns_server().wait_for_listeners();

@@ -6,18 +6,18 @@
 use rustix::io::Errno;
 
 use super::netlink::Netlink;
-use super::netlink::qdisc::{Classifier, FIRST_INGRESS, LAST_INGRESS};
+use super::netlink::qdisc::{Classifier, LAST_INGRESS, SECOND_INGRESS};
 pub use super::tc::Error;
 
 /// From `linux/pkt_cls.h`. Unlike a drop, it is not counted as one of the device.
 const TC_ACT_STOLEN: u32 = 4;
 const DISCARD: Classifier<'static> = Classifier::Constant(TC_ACT_STOLEN);
 
-/// Attaches the filter to a device's ingress, in place of the one with the same `handle`. It comes
-/// first, unless another kind of filter has that priority. [`Netlink::remove_classifiers`] detaches
-/// it.
+/// Attaches the filter to a device's ingress, in place of the one with the same `handle`. Only the
+/// priority of flow offload comes before it, unless another kind of filter has its own.
+/// [`Netlink::remove_classifiers`] detaches it.
 pub fn attach(netlink: &mut Netlink, index: u32, handle: u32) -> Result<(), Error> {
-    match netlink.set_filter(index, FIRST_INGRESS, handle, DISCARD) {
+    match netlink.set_filter(index, SECOND_INGRESS, handle, DISCARD) {
         Err(error) if error.errno() == Some(Errno::INVAL.raw_os_error()) => {
             attach_last(netlink, index, handle)
         }

@@ -37,18 +37,24 @@ impl DeviceId {
         Self(index | Self::HOST_FLAG)
     }
 
-    /// The parent device of a macvlan or ipvlan network, by its index; `None` if the index is 2^30
-    /// or more.
+    /// A device of the host that heddle serves with packet sockets, by its index: a network's
+    /// parent, a port of kind `device`, or a guest's TAP. Its frames may have a VLAN tag and padding.
+    /// `None` if the index is 2^30 or more.
     pub const fn parent(index: u32) -> Option<Self> {
         if index < Self::PARENT { Some(Self(index | Self::HOST_FLAG | Self::PARENT)) } else { None }
     }
 
-    /// The device index, if it is a network's parent device.
+    /// The device index, if it was made by [`Self::parent`].
     pub const fn parent_index(self) -> Option<u32> {
         if self.is_parent() { Some(self.0 % Self::PARENT) } else { None }
     }
 
-    /// Whether it is the parent device of a macvlan or ipvlan network.
+    /// Whether it is in the host's namespace.
+    pub const fn is_on_host(self) -> bool {
+        self.0 & Self::HOST_FLAG != 0
+    }
+
+    /// Whether it was made by [`Self::parent`].
     pub const fn is_parent(self) -> bool {
         self.0 & Self::PARENT != 0
     }
@@ -187,6 +193,21 @@ impl Fields {
         self
     }
 
+    /// Like [`Self::without_end`], but that end gets an address if there is one.
+    #[must_use]
+    pub fn with_any_port(self, end: usize, address: Option<IpAddr>) -> Self {
+        let mut fields = self.without_end(end);
+        address.inspect(|address| fields.set_address(end, *address));
+        fields
+    }
+
+    fn set_address(&mut self, end: usize, address: IpAddr) {
+        match address {
+            IpAddr::V4(address) => self.addresses[end][..4].copy_from_slice(&address.octets()),
+            IpAddr::V6(address) => self.addresses[end] = address.octets(),
+        }
+    }
+
     /// Whether it has an end [whose address is a wildcard](Self::without_end).
     pub fn has_wildcard_address(&self) -> bool {
         self.is_template() && self.addresses.contains(&[0; 16])
@@ -207,10 +228,7 @@ impl Fields {
         let mut key = self.link_key();
         key.macs[0] = [0; 6];
         key.is_v6 = target.is_ipv6().into();
-        match target {
-            IpAddr::V4(target) => key.addresses[1][..4].copy_from_slice(&target.octets()),
-            IpAddr::V6(target) => key.addresses[1] = target.octets(),
-        }
+        key.set_address(1, target);
         key
     }
 

@@ -21,6 +21,6 @@ pub use acl::{AclCounts, AclEvent, AclTable};
 pub use decision::{Decision, DeviceId, Fields, Segment};
 pub use neighbors::{Neighbor, NeighborTable};
 pub use programs::{Error, Hook, Programs};
-pub use published::PublishedRow;
-pub use services::{Backends, ServiceFlow, ServiceTable};
+pub use published::{PublishedRow, Snat};
+pub use services::{Backends, ServiceFlow, ServiceTable, StateMachine};
 pub use table::{Admission, Entry, Events, FlowHash, Notes, SLOTS, Table};

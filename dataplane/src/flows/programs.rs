@@ -31,8 +31,7 @@ const TABLE_MAP: &str = "table";
 const VETH_FILTER: &str = "heddle_filter";
 const PARENT_FILTER: &str = "heddle_lan";
 
-const GUEST_FILTER: &str = "heddle_vm_match";
-const GUEST_CLASSIFIER: &str = "heddle_vm";
+const DEVICE_FILTER: &str = "heddle_vm_match";
 const TUNNEL_PROBE: &str = "heddle_probe";
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 /// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that
@@ -61,6 +60,10 @@ const TRACKING_PROGRAMS: [(&str, &str, u32); 4] = [
     (VETH_FILTER, "filters", 0),
 ];
 
+/// The same for the service flows of a balancer on a LAN. A parent's programs continue in these too.
+const LAN_PROGRAMS: [(&str, &str, u32); 2] =
+    [(Hook::Device.program_name(), "lan_classifier", 0), (DEVICE_FILTER, "lan_filter", 0)];
+
 /// The indices in the program array `classifiers`.
 const VETH_CLASSIFIER: u32 = 0;
 const TUNNEL_CLASSIFIER: u32 = 1;
@@ -85,10 +88,13 @@ pub struct Programs {
 pub enum Hook {
     /// The switch's end of a container's veth. Its packet sockets need [`Programs::socket_filter`].
     Veth,
-    /// The TAP device that connects the host's network stack to heddle.
+    /// A TAP device that connects the host's network stack to heddle.
     HostLink,
     /// A network's parent device. Its packet sockets need [`Programs::parent_filter`].
     Parent,
+    /// A guest's TAP, or a port of kind `device`. Its packet sockets need
+    /// [`Programs::device_filter`]. In flows, it is a [parent](super::DeviceId::parent).
+    Device,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
     /// heddle's end of the transit veth, which carries offloaded packets between heddle's namespace
@@ -183,12 +189,14 @@ impl Programs {
         &self.table
     }
 
-    /// Like [`Programs::start_tracking`], with any of these BPF arrays: the NAT table, and the
-    /// conntrack table of ACLs with its meters. It revokes all service flows.
+    /// Loads the programs for service flows, with any of these BPF arrays: the NAT table, and the
+    /// conntrack table of ACLs with its meters. `has_lans` adds those for a balancer on a LAN, which
+    /// need the NAT table. It revokes all service flows.
     pub fn start_tracking_in(
         &self,
         nat: Option<BorrowedFd<'_>>,
         acl: Option<[BorrowedFd<'_>; 2]>,
+        has_lans: bool,
     ) -> Result<ServiceTable, Error> {
         let open_map = |name: &str, [kind, key, value, entries, flags]: bpf::Shape| {
             let create = |entries| bpf::create_map(name, [kind, key, value, entries, flags]);
@@ -209,12 +217,14 @@ impl Programs {
             Some(_) => Some(AclTable::mmap(map_of(&object, "acls")?, map_of(&object, "acl_log")?)?),
             None => None,
         };
-        let services = ServiceTable::mmap(map_of(&object, "services")?, nat.is_some(), acls)?;
+        let mut services = ServiceTable::mmap(map_of(&object, "services")?, nat.is_some(), acls)?;
+        services.has_lans = has_lans && nat.is_some();
         let constants = [(HAS_NAT, nat.is_some().into()), (HAS_ACLS, acl.is_some().into())];
         // The flows refer to Maglev tables and rows of the programs that these replace.
         self.table.retire_service_flows();
         let mut loaded = Vec::new();
-        for (name, array, index) in TRACKING_PROGRAMS {
+        let lan_programs = LAN_PROGRAMS.into_iter().filter(|_| services.has_lans);
+        for (name, array, index) in TRACKING_PROGRAMS.into_iter().chain(lan_programs) {
             let program = self.load_program(&object, name, &constants);
             let program = program.map_err(|errno| Error::Program(name.to_owned(), errno))?;
             loaded.push((map_of(&self.object, array)?, index, program));
@@ -225,10 +235,10 @@ impl Programs {
         Ok(services)
     }
 
-    /// Unloads the programs that [`Programs::start_tracking`] loaded in this or an earlier process,
+    /// Unloads the programs that [`Programs::start_tracking_in`] loaded in this or an earlier process,
     /// which releases their conntrack tables.
     pub fn stop_tracking(&self) -> Result<(), Error> {
-        TRACKING_PROGRAMS.into_iter().try_for_each(|(_, array, index)| {
+        TRACKING_PROGRAMS.into_iter().chain(LAN_PROGRAMS).try_for_each(|(_, array, index)| {
             Ok(bpf::set_program(map_of(&self.object, array)?, index, None)
                 .map_err(io::Error::from)?)
         })
@@ -245,27 +255,21 @@ impl Programs {
         self.program(PARENT_FILTER)
     }
 
-    /// The socket filter that hides offloaded packets from the packet socket of a guest's TAP.
-    pub fn guest_filter(&self) -> Result<BorrowedFd<'_>, Error> {
-        self.program(GUEST_FILTER)
+    /// The socket filter that hides offloaded packets from the packet sockets of a [`Hook::Device`].
+    pub fn device_filter(&self) -> Result<BorrowedFd<'_>, Error> {
+        self.program(DEVICE_FILTER)
     }
 
-    /// Attaches the program for a guest's TAP, ahead of its other tc filters. In flows, the TAP is
-    /// a [parent](super::DeviceId::parent).
-    pub fn attach_guest(&self, netlink: &mut Netlink, index: u32) -> Result<(), Error> {
-        let program = self.program(GUEST_CLASSIFIER)?;
-        Ok(netlink.set_first_classifier(index, 1, program, GUEST_CLASSIFIER)?)
-    }
-
-    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, to match
-    /// heddle's packet sockets, which also see frames before those filters.
-    pub fn attach_parent(
+    /// Attaches a program ahead of a device's other tc filters, to match heddle's packet sockets,
+    /// which also see frames before those filters.
+    pub fn attach_first(
         &self,
         netlink: &mut Netlink,
         index: u32,
+        hook: Hook,
         handle: u32,
     ) -> Result<(), Error> {
-        let name = Hook::Parent.program_name();
+        let name = hook.program_name();
         Ok(netlink.set_first_classifier(index, handle, self.program(name)?, name)?)
     }
 
@@ -342,6 +346,7 @@ impl Hook {
             Self::Veth => "heddle_veth",
             Self::HostLink => "heddle_host",
             Self::Parent => "heddle_parent",
+            Self::Device => "heddle_vm",
             Self::Tunnel => "heddle_tunnel",
             Self::TransitInner => "heddle_inner",
             Self::TransitOuter => "heddle_outer",

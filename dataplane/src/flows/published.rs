@@ -4,6 +4,8 @@
 //! The headers lack one socket of the conntrack entry: on the host that the client connects to, the
 //! kernel has replaced the published port by the VIP, and a relayed packet has only the backend's
 //! MAC address. So each flow refers to a row with the whole entry (`dataplane/xdp/published.h`).
+//!
+//! A balancer on a LAN has such flows too (`dataplane/xdp/balancer.h`).
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
@@ -11,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decision::Fields;
-use super::services::store_all;
+use super::services::{StateMachine, store_all};
 
 /// The content of a row of the [`ServiceTable`](super::ServiceTable).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +21,18 @@ pub struct PublishedRow {
     connection: [u64; 8],
     opposite: Fields,
     excluded: [[u64; 2]; Self::EXCLUDED_PREFIXES],
+    state_machine: StateMachine,
+    snat: Snat,
+}
+
+/// How a balancer on a LAN masquerades its clients towards one backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Snat {
+    /// The SNAT address, as conntrack stores it.
+    pub address: [u64; 2],
+    /// What a client's port is ANDed with to get its SNAT port; `None` if the row's clients keep their
+    /// addresses.
+    pub port_mask: Option<u16>,
 }
 
 #[derive(FromBytes, IntoBytes)]
@@ -27,6 +41,9 @@ pub(super) struct SharedRow {
     connection: [AtomicU64; 8],
     opposite: [AtomicU64; size_of::<Fields>() / 8],
     excluded: [Prefix; PublishedRow::EXCLUDED_PREFIXES],
+    state_machine: AtomicU64,
+    snat_address: [AtomicU64; 2],
+    snat_port_mask: AtomicU64,
 }
 
 /// A prefix of the first eight bytes of an address, as [`Fields`] has them.
@@ -54,7 +71,19 @@ impl PublishedRow {
             let mask = u64::from_ne_bytes(mask.to_be_bytes());
             *prefix = [head_of(*address) & mask, mask];
         }
-        Some(Self { connection, opposite, excluded: prefixes })
+        let (state_machine, snat) = Default::default();
+        Some(Self { connection, opposite, excluded: prefixes, state_machine, snat })
+    }
+
+    /// Adds what a balancer on a LAN needs.
+    #[must_use]
+    pub const fn on_lan(self, state_machine: StateMachine, snat: Snat) -> Self {
+        Self { state_machine, snat, ..self }
+    }
+
+    /// The state machine of the row's entries.
+    pub const fn state_machine(&self) -> StateMachine {
+        self.state_machine
     }
 
     /// Whether the row's flows leave a client to the workers.
@@ -69,6 +98,12 @@ impl SharedRow {
         store_all(&self.opposite, row.opposite.to_words());
         let words = self.excluded.iter().flat_map(|prefix| [&prefix.network, &prefix.mask]);
         store_all(words, row.excluded.into_iter().flatten());
+        store_all(&self.snat_address, row.snat.address);
+        let port_mask = row.snat.port_mask.map_or(0, u64::from);
+        store_all(
+            [&self.state_machine, &self.snat_port_mask],
+            [row.state_machine as u64, port_mask],
+        );
     }
 }
 
@@ -86,5 +121,7 @@ fn head_of(address: IpAddr) -> u64 {
     "published_row.h", "decision.h";
     const EXCLUDED_PREFIXES = PublishedRow::EXCLUDED_PREFIXES;
     struct prefix = Prefix { network, mask }
-    struct published_row = SharedRow { connection, opposite: Fields, excluded }
+    struct published_row = SharedRow {
+        connection, opposite: Fields, excluded, state_machine, snat_address, snat_port_mask,
+    }
 }

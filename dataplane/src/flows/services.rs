@@ -58,8 +58,11 @@ pub enum ServiceFlow {
         /// The number of its [`PublishedRow`].
         row: usize,
         /// The address that selects this flow: the published port's for packets from a local
-        /// backend, and otherwise the backend's.
+        /// or an external backend, and otherwise the backend's.
         selector: SocketAddr,
+        /// For an external backend's replies, the last word of the matching conntrack entries, which
+        /// has the client's next hop. Otherwise zero.
+        last_word: u64,
     },
 }
 
@@ -73,11 +76,28 @@ pub enum Backends {
     Ring(usize),
 }
 
+/// How packets change the phases of NAT entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum StateMachine {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// TCP whose replies do not pass this host.
+    DirectRouting,
+    /// UDP with a short timeout until the second exchange.
+    Udp,
+    /// UDP with a configured timeout.
+    UdpWithOneTimeout,
+}
+
+const STATE_MACHINES: usize = 4;
+
 /// The data that all service flows share, in memory that the kernel reads.
 #[derive(Debug)]
 pub struct ServiceTable {
     shared: Mapping<SharedLayout>,
     has_nat: bool,
+    pub(super) has_lans: bool,
     acls: Option<AclTable>,
 }
 
@@ -88,7 +108,7 @@ struct SharedLayout {
     clock_offset_ns: AtomicU64,
     /// From this time of `CLOCK_MONOTONIC` on, the daemon counts as down.
     backlog_expiry_ns: AtomicU64,
-    nat_conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
+    nat_conntrack: [[AtomicU64; ServiceTable::CONNTRACK_WORDS]; STATE_MACHINES],
     acl_conntrack: [AtomicU64; ServiceTable::CONNTRACK_WORDS],
     /// A bit for each port that may be a backend's.
     backend_ports: [AtomicU64; 1024],
@@ -115,14 +135,14 @@ impl ServiceTable {
     /// The number of [`PublishedRow`]s.
     pub const PUBLISHED_ROWS: usize = 2048;
     /// The size of a conntrack table's parameters, in words.
-    pub const CONNTRACK_WORDS: usize = 44;
+    pub const CONNTRACK_WORDS: usize = 45;
 
     pub(super) fn mmap(
         array: BorrowedFd<'_>,
         has_nat: bool,
         acls: Option<AclTable>,
     ) -> io::Result<Self> {
-        Ok(Self { shared: Mapping::new(array)?, has_nat, acls })
+        Ok(Self { shared: Mapping::new(array)?, has_nat, has_lans: false, acls })
     }
 
     /// Whether the tc programs have the NAT table.
@@ -130,15 +150,20 @@ impl ServiceTable {
         self.has_nat
     }
 
+    /// Whether the programs of parents and of ports of kind `device` have it too.
+    pub const fn has_lans(&self) -> bool {
+        self.has_lans
+    }
+
     /// `None` if the tc programs lack the conntrack table of ACLs.
     pub const fn acls(&self) -> Option<&AclTable> {
         self.acls.as_ref()
     }
 
-    /// Tells the tc programs the NAT table's parameters. Call it before installing a service flow
-    /// that uses that table.
-    pub fn set_conntrack(&self, parameters: [u64; Self::CONNTRACK_WORDS]) {
-        store_all(&self.shared.nat_conntrack, parameters);
+    /// Tells the tc programs the NAT table's parameters for a state machine. Call it before
+    /// installing a service flow that uses both.
+    pub fn set_conntrack(&self, machine: StateMachine, parameters: [u64; Self::CONNTRACK_WORDS]) {
+        store_all(&self.shared.nat_conntrack[machine as usize], parameters);
     }
 
     /// Like [`ServiceTable::set_conntrack`], for the conntrack table of ACLs.
@@ -202,7 +227,8 @@ pub(super) fn store_all<'w>(
 #[cfg(test)]
 ::wire::c_header! {
     "service_table.h", "published_row.h";
-    const MAGLEV_TABLES = ServiceTable::MAGLEV_TABLES, PUBLISHED_ROWS = ServiceTable::PUBLISHED_ROWS;
+    const MAGLEV_TABLES = ServiceTable::MAGLEV_TABLES, PUBLISHED_ROWS = ServiceTable::PUBLISHED_ROWS,
+        STATE_MACHINES, TCP_MACHINE = StateMachine::Tcp as u8;
     struct maglev_table = MaglevTable { backend_hashes, slot_backends }
     struct services = SharedLayout {
         clock_offset_ns, backlog_expiry_ns, nat_conntrack, acl_conntrack, backend_ports,

@@ -64,6 +64,8 @@ const TAG_RETIRED: u64 = 3;
 const EVENT_DATA: u64 = 1 << 8;
 const EVENT_FIN: u64 = 1 << 9;
 const EVENT_SYN_ACK: u64 = 1 << 10;
+/// In a service flow of a LAN: see [`Entry::take_new_entries`].
+const EVENT_COUNT: BitField = BitField::new(32..64);
 const EVENT_MASK: u64 = EVENT_DATA | EVENT_FIN | EVENT_SYN_ACK;
 
 /// The values of a slot's `admission` word for each kind of [`ServiceFlow`].
@@ -459,8 +461,8 @@ impl Table {
                 mix_hash(self.bucket_hash(fields), self.socket_hash(selector))
             }
             ServiceFlow::PublishedLookup { .. } => with_dscp(),
-            ServiceFlow::PublishedTracked { selector, .. } => {
-                mix_hash(with_dscp(), self.socket_hash(selector))
+            ServiceFlow::PublishedTracked { selector, last_word, .. } => {
+                mix_hash(with_dscp(), self.socket_hash(selector) ^ last_word)
             }
             ServiceFlow::Stateless | ServiceFlow::Lookup { .. } => self.bucket_hash(fields),
         }
@@ -593,7 +595,8 @@ impl<'t> Entry<'t> {
     /// Whether the flow has no packet counts and no TCP events that userspace has yet to collect.
     #[inline]
     pub fn is_unused(&self) -> bool {
-        self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & EVENT_MASK == 0
+        self.slot.packets.load(Relaxed) == 0
+            && self.slot.events.load(Relaxed) & (EVENT_MASK | EVENT_COUNT.mask()) == 0
     }
 
     /// Returns the packets and bytes that the flow has forwarded since the last call, and adds them
@@ -606,6 +609,12 @@ impl<'t> Entry<'t> {
         };
         let Slot { packets, bytes, notes, .. } = self.slot;
         (take_count(packets, &notes.packets), take_count(bytes, &notes.bytes))
+    }
+
+    /// For a service flow of a LAN, and since the last call: the SNAT entries that a lookup flow has
+    /// added, or the connections that a forwarding flow has opened.
+    pub fn take_new_entries(&self) -> u64 {
+        EVENT_COUNT.read(self.slot.events.fetch_and(!EVENT_COUNT.mask(), Relaxed))
     }
 
     /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow
@@ -704,7 +713,7 @@ const fn mix_hash(hash: u64, word: u64) -> u64 {
     const DAEMON_TIMEOUT_NS = super::services::DAEMON_TIMEOUT_NS;
     const HASH_MULTIPLIER, HASH_SLOT, HASH_BACKLOG_COLUMN, SOCKET_HASH_FLAG;
     const TAG_STATE, TAG_WAY, TAG_HASH, TAG_LIVE;
-    const EVENT_DATA, EVENT_FIN, EVENT_SYN_ACK;
+    const EVENT_DATA, EVENT_FIN, EVENT_SYN_ACK, EVENT_COUNT;
     const ADMIT_AFTER_BACKLOG = Admission::AfterBacklog as u8,
         ADMIT_AT_ONCE = Admission::AtOnce as u8, ADMIT_WITH_SYN_ACK = Admission::WithSynAck as u8,
         SERVICE_STATELESS, SERVICE_LOOKUP, SERVICE_TRACKED, PUBLISHED_LOOKUP, PUBLISHED_TRACKED;

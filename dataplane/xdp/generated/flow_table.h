@@ -25,6 +25,7 @@ enum { TAG_LIVE = 2 };
 enum { EVENT_DATA = 256 };
 enum { EVENT_FIN = 512 };
 enum { EVENT_SYN_ACK = 1024 };
+#define EVENT_COUNT GENMASK_ULL(63, 32)
 
 enum { ADMIT_AFTER_BACKLOG = 0 };
 enum { ADMIT_AT_ONCE = 1 };

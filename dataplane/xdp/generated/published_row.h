@@ -18,8 +18,14 @@ struct published_row {
     u64 connection[8];
     struct fields opposite;
     struct prefix excluded[16];
+    u64 state_machine;
+    u64 snat_address[2];
+    u64 snat_port_mask;
 };
-ASSERT_SIZE(struct published_row, 400);
+ASSERT_SIZE(struct published_row, 432);
 ASSERT_FIELD(struct published_row, connection, 0, 64);
 ASSERT_FIELD(struct published_row, opposite, 64, 80);
 ASSERT_FIELD(struct published_row, excluded, 144, 256);
+ASSERT_FIELD(struct published_row, state_machine, 400, 8);
+ASSERT_FIELD(struct published_row, snat_address, 408, 16);
+ASSERT_FIELD(struct published_row, snat_port_mask, 424, 8);

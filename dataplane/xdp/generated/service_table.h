@@ -6,6 +6,8 @@
 
 enum { MAGLEV_TABLES = 32 };
 enum { PUBLISHED_ROWS = 2048 };
+enum { STATE_MACHINES = 4 };
+enum { TCP_MACHINE = 0 };
 
 struct maglev_table {
     u64 backend_hashes[256];
@@ -18,17 +20,17 @@ ASSERT_FIELD(struct maglev_table, slot_backends, 2048, 65544);
 struct services {
     u64 clock_offset_ns;
     u64 backlog_expiry_ns;
-    u64 nat_conntrack[44];
-    u64 acl_conntrack[44];
+    u64 nat_conntrack[4][45];
+    u64 acl_conntrack[45];
     u64 backend_ports[1024];
     struct maglev_table maglev_tables[32];
     struct published_row published[2048];
 };
-ASSERT_SIZE(struct services, 2991056);
+ASSERT_SIZE(struct services, 3057688);
 ASSERT_FIELD(struct services, clock_offset_ns, 0, 8);
 ASSERT_FIELD(struct services, backlog_expiry_ns, 8, 8);
-ASSERT_FIELD(struct services, nat_conntrack, 16, 352);
-ASSERT_FIELD(struct services, acl_conntrack, 368, 352);
-ASSERT_FIELD(struct services, backend_ports, 720, 8192);
-ASSERT_FIELD(struct services, maglev_tables, 8912, 2162944);
-ASSERT_FIELD(struct services, published, 2171856, 819200);
+ASSERT_FIELD(struct services, nat_conntrack, 16, 1440);
+ASSERT_FIELD(struct services, acl_conntrack, 1456, 360);
+ASSERT_FIELD(struct services, backend_ports, 1816, 8192);
+ASSERT_FIELD(struct services, maglev_tables, 10008, 2162944);
+ASSERT_FIELD(struct services, published, 2172952, 884736);

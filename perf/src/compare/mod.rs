@@ -29,6 +29,7 @@ use indicatif::ProgressBar;
 
 use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
+use crate::lab::peers::lans::Layout;
 use crate::lab::peers::{Connection, Subject, Testbed};
 use crate::lab::{Cancel, Error, Result, cpu};
 use crate::pipeline::{self, measure};
@@ -96,7 +97,7 @@ type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<()>;
 
 /// All tables: the name on the command line (consecutive tables may share one), the heading, and
 /// the measuring function.
-const BENCHMARKS: [(&str, &str, Measure); 21] = [
+const BENCHMARKS: [(&str, &str, Measure); 24] = [
     ("vhost-user", "small packets through vhost-user, on one core", vhost_user::measure),
     ("packets", "small packets, container to container", packets::measure),
     ("loss-free", "loss-free rates, container to container", packets::measure_loss_free),
@@ -107,6 +108,15 @@ const BENCHMARKS: [(&str, &str, Measure); 21] = [
     ("published", "TCP through a published port", tcp::measure_dnat),
     ("egress", "TCP from a container to the outside", tcp::measure_egress),
     ("parent", "TCP and UDP from a container to the LAN", tcp::measure_lan),
+    ("lan", "TCP and UDP between two LAN ports", |context, table| {
+        tcp::measure_machines(context, table, Layout::LanPorts)
+    }),
+    ("trunk", "TCP and UDP from a guest on a trunk to a VLAN", |context, table| {
+        tcp::measure_machines(context, table, Layout::Trunk)
+    }),
+    ("overlay", "TCP and UDP between the LAN ports of two hosts", |context, table| {
+        tcp::measure_machines(context, table, Layout::Overlay)
+    }),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
     ("encrypted", "TCP and UDP over an encrypted overlay", hosts::measure_esp),
     ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::measure_esp_tso),

@@ -12,6 +12,7 @@ use crate::lab::peers::host_nat::{
     Direction::{Egress, Published},
     Driver,
 };
+use crate::lab::peers::lans::{Layout, Machines};
 use crate::lab::peers::{
     Interface, LinuxBridge, OpenVSwitch, Setup, Subject, Variant, VirtualIp, bridge, nat, parent,
 };
@@ -94,6 +95,22 @@ pub(super) fn measure_lan(context: &Comparison<'_>, table: &mut Table<'_>) -> Re
         &Setup("macvlan", parent::connect_macvlan),
     ];
     run_interleaved(context, table, &systems, "macvlan", &IPV4_WORKLOADS)
+}
+
+/// Measures traffic between two machines that heddle switches for.
+pub(super) fn measure_machines(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    layout: Layout,
+) -> Result<()> {
+    table.add_note(
+        "The cards are veths and TAPs with their offloads. CPU seconds cover the whole machine.",
+    );
+    let [heddle, workers, kernel] =
+        [Some(Variant::Default), Some(Variant::OffloadOff), None].map(|it| Machines(layout, it));
+    run_interleaved(context, table, &[&heddle, &workers, &kernel], kernel.name(), &IPV4_WORKLOADS)?;
+    set_targets(table, kernel.name(), &IPV4_WORKLOADS, 0.9);
+    Ok(())
 }
 
 fn run_host_nat(

@@ -111,9 +111,10 @@ fn learn_slow<T: Trace>(
         state.record_duplicate(misplaced(key, from, Some(owner)));
         return Break(Verdict::Drop(drops::MISPLACED));
     }
-    if probe::is_forecasting() {
+    if probe::is_probing() {
         return Continue(());
     }
+    let generation = state.fdb.generation();
     let learn_result = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
     count_learning(&state.learning, learn_result);
     if matches!(
@@ -127,9 +128,14 @@ fn learn_slow<T: Trace>(
         |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };
     match learn_result {
         Learned::Moved { from } => {
+            state.moved_macs.insert(key);
             state.record_duplicate(duplicate_event(Some(from), Outcome::Moved))
         }
         Learned::Damped { at: held_port, until } => {
+            // The start of a hold returns the address to its first port.
+            if state.fdb.generation() != generation {
+                state.moved_macs.insert(key);
+            }
             state.record_duplicate(duplicate_event(Some(held_port), Outcome::Damped(until)));
             return Break(Verdict::Drop(drops::DAMPED));
         }

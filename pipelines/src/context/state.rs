@@ -65,6 +65,8 @@ pub struct WorkerState {
     /// The ACL conntrack lookups for the current packet. The flow cache uses them to detect when
     /// its entry becomes stale.
     pub flow_reads: Cell<Reads>,
+    /// The MAC addresses that this worker has moved, and whose offloaded flows it has yet to revoke.
+    pub moved_macs: fdb::KeyFilter,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
 }
@@ -132,6 +134,7 @@ impl WorkerState {
             hints: Vec::with_capacity(BATCH),
             hint: Hint::NONE,
             cache: None,
+            moved_macs: fdb::KeyFilter::default(),
             connection_reads: Cell::default(),
             flow_reads: Cell::default(),
             watch: None,

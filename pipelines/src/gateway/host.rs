@@ -26,14 +26,13 @@ use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::layer4;
 use crate::packet::icmp_error::{IcmpCause, IcmpError};
+use crate::packet::port_classes::DNS_PORT;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::snat::SNAT_PORTS;
 use crate::tables::maps::Neighbor;
 use crate::tables::routes::Subnet;
 use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
-
-const DNS_PORT: u16 = 53;
 
 /// Routes a packet from the host's kernel, received on the TAP that all networks share, to a local
 /// endpoint. Other packets continue.

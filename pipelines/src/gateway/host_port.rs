@@ -102,7 +102,7 @@ fn forward_from_kernel<T: Trace>(
         client_mac = Some(mac);
         return_path::track_request::<T>(state, tables, from, Entry::Local, packet)?;
     } else if is_from_gateway_to_local(tables, from, packet)
-        && return_path::source_port_may_clash(state, from, packet)
+        && return_path::source_port_may_clash(state, tables, from, packet)
     {
         return_path::track_request::<T>(state, tables, from, Entry::Gateway, packet)?;
     }

@@ -77,7 +77,7 @@ pub(crate) fn find_or_create<'s>(
 #[inline(never)]
 fn count_reopened(state: &WorkerState, tables: &Tables, connection: &Connection) {
     if let Some(traffic) = tables.traffic_of(connection).filter(|_| !probe::is_probing()) {
-        traffic.add_connection(state.worker);
+        traffic.add_connections(state.worker, 1);
     }
 }
 
@@ -208,7 +208,7 @@ fn create_connection(
             && !is_mid_stream
             && let Some(traffic) = tables.traffic_of(&connection)
         {
-            traffic.add_connection(state.worker);
+            traffic.add_connections(state.worker, 1);
         }
         return Continue(Some(connection));
     }

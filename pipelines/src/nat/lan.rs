@@ -96,12 +96,15 @@ pub(super) fn forward_request<T: Trace>(
         let Connection { service, backend, .. } = *connection;
         state.trace::<T>(|| TraceEvent::Balanced { service, backend });
     } else {
-        let is_masqueraded = match backend.other_segment {
-            Some(_) => service.settings().masquerade || backend.needs_snat,
-            None => {
-                has_external_client && needs_snat(state, request, backend, port == Some(from.id))
-            }
+        let client = connection.client.address;
+        // A backend's port is unknown after a flush of the FDB, which must not change a connection.
+        let has_snat_entry = || {
+            backend.shares_subnet(client)
+                && client_snat::masqueraded_source(state, connection).is_some()
         };
+        let is_masqueraded = (has_external_client || backend.other_segment.is_some())
+            && (is_always_masqueraded(service, backend, client, sender, port == Some(from.id))
+                || has_snat_entry());
         if is_masqueraded {
             let address = lan.snat_address(backend, connection.service.address);
             let event = Event::of(flow.tcp_flags, true);
@@ -152,37 +155,30 @@ fn find_again<'s>(state: &'s WorkerState, connection: &Connection) -> Option<Fou
     state.connections.find_near(state.hint, &connection.request(), state.tick)
 }
 
-/// Whether an external client is masqueraded. A backend in the client's subnet, or behind the
-/// client's router, would reply without this host, unless that bridges between the two.
+/// Whether all connections of an external client, which sends from the MAC address `sender`, are
+/// masqueraded. A backend in the client's subnet, or behind the client's router, would reply without
+/// this host, unless that bridges between the two.
 #[inline(always)]
-fn needs_snat(
-    state: &WorkerState,
-    Request { service, connection, addresses, .. }: &Request<'_>,
+pub(crate) fn is_always_masqueraded(
+    service: &Service,
     backend: &ExternalBackend,
+    client: Address,
+    sender: MacAddr,
     is_behind_ingress: bool,
 ) -> bool {
-    let is_on_link = |address| backend.subnet.contains(address);
-    let shares_subnet = is_on_link(backend.address) && is_on_link(connection.client.address);
-    // A backend's port is unknown after a flush of the FDB, which must not change a connection.
-    let has_snat_entry = || client_snat::masqueraded_source(state, connection).is_some();
     service.settings().masquerade
         || backend.needs_snat
-        || backend.next_hop.to_u64() == addresses.source
-        || shares_subnet && (is_behind_ingress || has_snat_entry())
+        || backend.other_segment.is_none() && backend.next_hop == sender
+        || backend.shares_subnet(client) && is_behind_ingress
 }
 
-/// With direct routing, only the client's segments pass. Its SYN stands for the backend's SYN-ACK
-/// too, and its FIN for both. The entry of a half-closed connection may then be evicted, after
-/// which the hash selects the backend again.
+/// Updates the entry of a directly routed connection for what its backend has sent unseen. The entry
+/// of a half-closed connection may then be evicted, after which the hash selects the backend again.
 #[inline(always)]
 fn infer_backend_events(state: &WorkerState, entry: &Found<'_>, flow: &Flow) {
-    let is_syn = Event::of(flow.tcp_flags, true) == Event::Syn;
-    match entry.phase() {
-        Phase::Opening if is_syn || entry.age(state.tick) >= MIN_ADOPTED_SECONDS => {
-            entry.update(Event::SynAck, state.tick);
-        }
-        Phase::ClientFin => entry.update(Event::BackendFin, state.tick),
-        _ => {}
+    let is_old = entry.phase() == Phase::Opening && entry.age(state.tick) >= MIN_ADOPTED_SECONDS;
+    if let Some(event) = Event::of(flow.tcp_flags, true).implied_in(entry.phase(), is_old) {
+        entry.update(event, state.tick);
     }
 }
 

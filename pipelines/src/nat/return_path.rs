@@ -17,7 +17,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::MacAddr;
+use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::protocol;
@@ -38,7 +38,7 @@ use crate::tables::conntrack::snat::{LOW_SNAT_PORTS, SNAT_PORTS, SnatAddress, Sn
 use crate::tables::conntrack::{Connection, Event, IdleTimeout, Inserted, probe};
 use crate::tables::host::alias;
 use crate::tables::maps::Neighbor;
-use crate::tables::{Role, Tables};
+use crate::tables::{Role, SegmentFlags, Tables};
 
 impl Entry {
     pub(crate) fn of_peer(from: &Origin<'_>) -> Option<Self> {
@@ -105,10 +105,11 @@ pub(crate) fn track_request<T: Trace>(
 
 /// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry.
 /// Masquerading with random ports (as in kube-proxy) can pick a port that is reserved for peers'
-/// connections or health checks. Replies of the host's UDP servers look like requests, so they
-/// match too, but keep their port.
+/// connections or health checks. Replies of the host's UDP servers look like requests. So they
+/// match too where [ports are mapped](maps_gateway_ports), but keep their port.
 pub(crate) fn source_port_may_clash(
     state: &WorkerState,
+    tables: &Tables,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> bool {
@@ -118,10 +119,26 @@ pub(crate) fn source_port_may_clash(
     let Ends { source, destination: remote } = flow.tuple;
     let protocol = flow.headers.protocol;
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
-    let may_connect = protocol != protocol::TCP || flow.tcp_flags & (SYN | ACK) == SYN;
+    let may_connect = match protocol {
+        protocol::TCP => flow.tcp_flags & (SYN | ACK) == SYN,
+        _ => maps_gateway_ports(tables, from.segment, protocol, remote.address),
+    };
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
         || LOW_SNAT_PORTS.contains(&source.port) && may_connect
         || state.connections.find_outbound(&lookup, SnatAddress::Own, state.tick).is_some()
+}
+
+/// Whether other senders than this host's kernel reach an endpoint from the gateway's address: the
+/// kernels of peers, or masqueraded clients of a service.
+pub(crate) fn maps_gateway_ports(
+    tables: &Tables,
+    segment: SegmentId,
+    protocol: u8,
+    endpoint: Address,
+) -> bool {
+    let services = tables.segment(segment).and_then(|row| row.services.as_deref());
+    tables.segment_has(segment, SegmentFlags::OVERLAY)
+        || services.is_some_and(|services| services.has_backend_at(protocol, endpoint))
 }
 
 fn insert_return_path(

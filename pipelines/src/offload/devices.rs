@@ -7,15 +7,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
 use dataplane::flows::{Decision, DeviceId, Fields, Segment, Table};
-use dataplane::ids::{MacAddr, PortId, SegmentId};
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::offload::Offload;
 use dataplane::pipeline::{Egress, Verdict};
 use dataplane::wire::vlan::Tag;
 
-use crate::nat::published::RELAY_MAC;
 use crate::packet::outer::Decap;
 use crate::stateful::AddressPair;
-use crate::tables::fdb::Key;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Features, Role, Tables};
 
@@ -55,15 +53,10 @@ pub enum Obstacle {
     NoProgram(PortId),
     /// This port is rate-limited or mirrored, or its device has too small an MTU.
     Closed(PortId),
-    /// This endpoint learns MAC addresses from its frames.
-    Learns(PortId),
-    /// The flow leaves by the device that it arrives on, and that is no parent.
+    /// The flow leaves by the device that it arrives on, and is not balanced to a LAN.
     Hairpin,
     /// The flow passes between hosts in an encrypted network.
     Encrypted,
-    /// Neither end is a local endpoint, and the flow is neither between the host's kernel and a
-    /// peer, nor between parents.
-    Relayed,
     /// The sender has an ACL, and the flow leads to the host or a NIC. A malicious checksum offset
     /// could make the host or NIC overwrite a port number after the ACL check, and tc programs
     /// cannot detect that on this kernel.
@@ -118,20 +111,12 @@ impl Devices {
         let device = match &row.role {
             Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
             Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
-            Role::Trunk(_) if row.features.has(Features::GUEST) => {
-                return Err(Obstacle::Learns(port));
-            }
             Role::Trunk(_) => self.of(port).filter(|device| device.id.is_parent()),
             _ => None,
         };
         match device.filter(|device| device.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
             Some(device) if !device.is_open => Err(Obstacle::Closed(port)),
-            Some(device)
-                if row.learns && !device.id.is_parent() && !row.isolation.is_host_port() =>
-            {
-                Err(Obstacle::Learns(port))
-            }
             Some(device) => Ok(device),
         }
     }
@@ -146,56 +131,42 @@ impl Devices {
         from: PortId,
         egress: Egress,
     ) -> Result<(), Obstacle> {
-        let ports = [from, egress.port];
-        let shared_link = tables.shared_link.as_ref().map(|shared_link| shared_link.port);
-        let roles = ports.map(|port| &tables.port(port).role);
-        if roles.iter().any(|role| role.encrypts(egress.segment)) {
+        let [sender, receiver] = [from, egress.port].map(|port| tables.port(port));
+        if sender.role.encrypts(egress.segment) || receiver.role.encrypts(egress.segment) {
             return Err(Obstacle::Encrypted);
         }
         let devices = [self.open(tables, from)?.id, self.open(tables, egress.port)?.id];
-        let [is_from_outside, is_to_outside] = ports.map(|port| {
-            let row = tables.port(port);
-            !matches!(row.role, Role::Endpoint(_))
-                || row.isolation.is_host_port()
-                || Some(port) == shared_link
-        });
-        let is_kernel = |port| {
-            let row = tables.port(port);
-            (row.isolation.is_host_port() || Some(port) == shared_link) && !row.learns
-        };
-        let is_overlay = |role: &Role| matches!(role, Role::Tunnel(_) | Role::Underlay(_));
-        let joins_kernel_and_peer =
-            || ports.into_iter().any(is_kernel) && roles.into_iter().any(is_overlay);
-        if self.joins_parents(tables, from, egress) {
-            Ok(())
-        } else if devices[0] == devices[1] {
+        let is_to_outside = !matches!(receiver.role, Role::Endpoint(_))
+            || receiver.isolation.is_host_port()
+            || devices[1].is_on_host() && !receiver.features.has(Features::GUEST);
+        if devices[0] == devices[1] && !self.joins_lans(tables, from, egress) {
             Err(Obstacle::Hairpin)
-        } else if is_from_outside && is_to_outside && !joins_kernel_and_peer() {
-            Err(Obstacle::Relayed)
-        } else if is_to_outside && !self.validates_checksums && tables.port(from).policy.is_some() {
+        } else if is_to_outside && !self.validates_checksums && sender.policy.is_some() {
             Err(Obstacle::PolicyToOutside)
         } else {
             Ok(())
         }
     }
 
-    /// Whether a flow leads from a parent to the same or another one, as only those of a service
-    /// with external backends do.
+    /// Whether a flow leads from a LAN to the same or another one, in a network that has services
+    /// for LANs.
     #[inline(always)]
-    pub(super) fn joins_parents(&self, tables: &Tables, from: PortId, egress: Egress) -> bool {
-        let is_parent = |port| {
+    pub(super) fn joins_lans(&self, tables: &Tables, from: PortId, egress: Egress) -> bool {
+        let is_card = |port| {
             let row = tables.port(port);
-            matches!(row.role, Role::Trunk(_)) && !row.features.has(Features::GUEST)
+            row.features.has(Features::CARD) && !row.isolation.is_host_port()
         };
-        is_parent(from) && is_parent(egress.port) && tables.lan(egress.segment).is_some()
+        is_card(from) && is_card(egress.port) && tables.lan(egress.segment).is_some()
     }
 
-    /// Like [`Self::joins_parents`], for an offloaded flow.
-    pub(super) fn is_between_parents(&self, tables: &Tables, flow: &Decision) -> bool {
+    /// Whether an offloaded flow [joins LANs](Self::joins_lans) and is not just bridged, as that of
+    /// a service with external backends.
+    pub(super) fn is_balanced_on_lan(&self, tables: &Tables, flow: &Decision) -> bool {
         let ends = self.end(tables, &flow.matched).zip(self.end(tables, &flow.result));
-        ends.is_some_and(|((from, _), (port, segment))| {
-            self.joins_parents(tables, from, Egress { port, segment })
-        })
+        flow.matched.mac_addresses() != flow.result.mac_addresses()
+            && ends.is_some_and(|((from, _), (port, segment))| {
+                self.joins_lans(tables, from, Egress { port, segment })
+            })
     }
 
     /// Where a packet from the port `from` leaves, if the kernel could send it there.
@@ -208,24 +179,9 @@ impl Devices {
     ) -> Option<Egress> {
         match verdict {
             Verdict::Forward(egress) => Some(egress),
-            Verdict::Reply(egress) if self.joins_parents(tables, from, egress) => Some(egress),
+            Verdict::Reply(egress) if self.joins_lans(tables, from, egress) => Some(egress),
             _ => None,
         }
-    }
-
-    /// Whether the flow of a packet that arrives with `ingress` and leaves as `frame` can be
-    /// offloaded.
-    pub(super) fn can_offload(
-        &self,
-        tables: &Tables,
-        (from, ingress): (PortId, &Fields),
-        (egress, frame): (Egress, &[u8]),
-    ) -> bool {
-        let source = self.end(tables, ingress).map(|end| (end, ingress.mac_addresses()[0]));
-        let destination =
-            frame.first_chunk().map(|mac| ((egress.port, egress.segment), MacAddr(*mac)));
-        !source.into_iter().chain(destination).any(|(end, mac)| can_move(tables, end, mac))
-            && self.check_path(tables, from, egress).is_ok()
     }
 
     /// Parses a received frame into the flow key that the port's tc program has looked up.
@@ -282,15 +238,6 @@ impl Devices {
         Some(AddressPair { ports: [from, to], segment, protocol: flow.matched.protocol, addresses })
     }
 
-    /// Whether a flow's ingress or egress port learns MAC addresses, as a parent device or a TAP to
-    /// a Linux bridge does.
-    pub(super) fn learns_macs(&self, tables: &Tables, end: &Fields) -> bool {
-        match self.find(end.device).map(|device| tables.port(device.port)) {
-            Some(port) => port.learns && !port.features.has(Features::GUEST),
-            None => end.device.is_parent(),
-        }
-    }
-
     /// The row of a device.
     pub fn find(&self, id: DeviceId) -> Option<&Device> {
         self.index_by_id(id).map(|index| &self.rows[index])
@@ -330,19 +277,4 @@ impl Devices {
     fn index_by_port(&self, port: PortId) -> Option<usize> {
         self.rows.binary_search_by_key(&port, |row| row.port).ok()
     }
-}
-
-/// Whether a MAC address was learned on a guest's port or a tunnel. Its flows stay with the
-/// workers, so that a failover takes effect with the next frame.
-fn can_move(tables: &Tables, (port, segment): (PortId, SegmentId), mac: MacAddr) -> bool {
-    let row = tables.port(port);
-    let Some(network) = tables.segment(segment) else { return false };
-    let may_learn = match row.role {
-        Role::Tunnel(_) => !network.guarded,
-        _ => row.learns && row.features.has(Features::GUEST),
-    };
-    may_learn
-        && mac != RELAY_MAC
-        && network.gateway.as_ref().is_none_or(|gateway| gateway.mac != mac)
-        && Key::new(segment, mac).and_then(|key| tables.static_macs.find(key)).is_none()
 }

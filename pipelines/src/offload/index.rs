@@ -10,6 +10,7 @@ use std::sync::Arc;
 use dataplane::flows::{DeviceId, Entry, SLOTS, Table};
 
 use super::devices::Devices;
+use super::learned::LearnedMacs;
 use super::neighbors::{self, NeighborUsers};
 use super::scope::{Dependencies, KEY_HASHES, Scope, dependencies};
 use crate::tables::Tables;
@@ -59,8 +60,7 @@ impl Index {
         }
         self.dependencies[slot] = dependencies(tables, devices, &decision);
         self.count_keys(slot, 1);
-        self.uses_learned_mac[slot] = devices.learns_macs(tables, &decision.matched)
-            || devices.learns_macs(tables, &decision.result);
+        self.uses_learned_mac[slot] = !LearnedMacs::of(tables, devices, &decision).is_empty();
         self.deadlines[slot] = 0;
         let needed = neighbors::needed_by(tables, devices, &decision);
         self.neighbors.record(self.table.neighbors(), slot, &needed);

@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::fence;
 
 use dataplane::engine::BATCH;
 use dataplane::flows::Admission::{AfterBacklog, AtOnce};
@@ -12,19 +13,27 @@ use dataplane::flows::{Decision, Entry, Fields, FlowHash, Segment, Table};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
+use dataplane::time::Nanos;
+use dataplane::wire::protocol::UDP;
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::{Devices, Obstacle};
 use super::flags::{EPHEMERAL_CLIENTS, ONLY_ACLS, STALE_EVENTS};
+use super::learned::{self, LearnedMacs};
 use super::neighbors;
 use super::observed::is_selected;
-use super::opposite::{opposite, opposite_of};
-use super::probe::{Prober, classify_one, required_ephemeral_port};
+use super::opposite::{opposite, opposite_keys};
+use super::probe::{Prober, classify_one, flags_of};
+use super::sample::Context;
 use crate::context::state::WorkerState;
-use crate::stateful::EphemeralPort;
+use crate::packet::port_classes::PortClasses;
 use crate::tables::Tables;
 use crate::tables::conntrack::probe;
+use crate::tables::fdb::KeyFilter;
 use crate::{acl, cache, walk};
+
+/// Samples are idle for 3 s before they leave the table, so a worker has at most 1,500 in it.
+const SAMPLE_INTERVAL_NS: u64 = 2_000_000;
 
 /// A packet that has missed the kernel's flow table.
 #[derive(Clone, Copy)]
@@ -54,6 +63,8 @@ pub struct Installer {
     revocation_generation: u64,
     /// Whether this worker traces or captures packets.
     is_observing: bool,
+    /// When a UDP flow from a LAN may next be offloaded before it is established.
+    next_sample: Nanos,
 }
 
 impl Installer {
@@ -68,6 +79,7 @@ impl Installer {
             has_bypassed_reply: false,
             revocation_generation: 0,
             is_observing: false,
+            next_sample: Nanos(0),
         }
     }
 
@@ -82,8 +94,8 @@ impl Installer {
     }
 
     /// Counts the leading verdicts of the fast path for packets that cannot be offloaded. The other
-    /// packets need the slow path, which installs their flows. The counted packets' replies are not
-    /// offloaded either, so conntrack needs no sync.
+    /// packets need the slow path, which installs their flows. The counted packets are not tracked,
+    /// or their replies are not offloaded either, so conntrack needs no sync.
     #[inline(never)]
     pub(crate) fn count_without_flows(
         &self,
@@ -92,10 +104,15 @@ impl Installer {
         verdicts: &[Verdict],
     ) -> usize {
         let mut last_egress = None;
+        let device = self.devices.open(tables, from);
+        let has_room =
+            device.is_ok_and(|device| self.devices.has_free_slot(&self.table, device.port));
         let without_flows = verdicts.iter().take_while(|verdict| {
             let Verdict::Forward(egress) = **verdict else { return false };
             // `PolicyToOutside` is the only obstacle that leaves the replies offloaded.
             last_egress.replace(egress) == Some(egress)
+                || !has_room
+                    && [from, egress.port].iter().all(|id| tables.port(*id).policy.is_none())
                 || self
                     .devices
                     .check_path(tables, from, egress)
@@ -150,10 +167,10 @@ impl Installer {
         let is_cached = cache::should_use_cache(state, &from, 1);
         // Use a cached decision only if the flow cannot be offloaded. Otherwise the packet must
         // take the slow path, which installs the flow. The reply flows were already checked when
-        // the decision was cached. Between parents, a flow that the slow path has not installed
+        // the decision was cached. Between LANs, a flow that the slow path has not installed
         // waits for a change of its conntrack entry, which ends the cached decision.
         let cannot_offload = |egress| {
-            self.devices.joins_parents(tables, from.id, egress)
+            self.devices.joins_lans(tables, from.id, egress)
                 || self.devices.check_path(tables, from.id, egress).is_err()
         };
         if is_cached
@@ -209,8 +226,7 @@ impl Installer {
             .or_else(|| self.prober.decide_flow(state, tables, devices, fields));
         miss.is_first = decision.is_none();
         let decision = decision.filter(|decision| decision.result.has_ports());
-        let reverse_flow =
-            decision.and_then(|flow| self.table.find_connection(&opposite(tables, &flow)));
+        let reverse_flow = decision.and_then(|flow| find_opposite(&self.table, tables, &flow));
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
         // A flow that waits for the first SYN-ACK is stale too, since this packet may change the
         // handshake's state.
@@ -249,12 +265,14 @@ impl Installer {
         // `None` for a padded frame from a parent, whose flow can be offloaded nevertheless.
         let sent = self.devices.parse_egress(tables, egress, packet.data());
         if let Some(sent) = sent {
-            self.revoke_replies(miss, opposite_of(tables, &fields, &sent.fields));
+            for replies in opposite_keys(tables, &fields, &sent.fields) {
+                self.revoke_replies(miss, replies);
+            }
         }
-        let joins_parents = self.devices.joins_parents(tables, packet.in_port, egress);
-        let needs_flow = tcp_flags & if joins_parents { SYN | FIN | RST } else { FIN | RST } == 0
-            && self.devices.can_offload(tables, (packet.in_port, &fields), (egress, packet.data()))
-            && !self.has_flow(&fields, hash);
+        let joins_lans = self.devices.joins_lans(tables, packet.in_port, egress);
+        let needs_flow = tcp_flags & if joins_lans { SYN | FIN | RST } else { FIN | RST } == 0
+            && self.devices.check_path(tables, packet.in_port, egress).is_ok()
+            && !self.has_flow(&miss.segment, hash);
         if !needs_flow {
             return;
         }
@@ -267,12 +285,12 @@ impl Installer {
         }
     }
 
-    /// Whether a flow matches the packets with these fields, as in the tc programs.
+    /// Whether a flow matches a packet, as in the tc programs.
     #[inline(always)]
-    fn has_flow(&self, fields: &Fields, hash: FlowHash) -> bool {
-        self.table.find(fields, hash).is_some_and(|entry| {
-            EphemeralPort::of_flags(entry.metadata().flags.load(Relaxed)).is_in(fields)
-                || self.table.get(fields).is_some()
+    fn has_flow(&self, packet: &Segment, hash: FlowHash) -> bool {
+        self.table.find(&packet.fields, hash).is_some_and(|entry| {
+            entry.metadata().flags.load(Relaxed) & PortClasses::of(packet).to_flags() == 0
+                || self.table.get(&packet.fields).is_some()
         })
     }
 
@@ -336,10 +354,16 @@ impl Installer {
         std::mem::take(&mut self.has_bypassed_reply)
     }
 
-    /// Revokes the port-wildcard flows that would match the replies of a newly tracked connection.
-    /// Call it before that connection's first packet is sent.
+    /// Revokes the flows of the MAC addresses that have moved, and the port-wildcard flows that
+    /// would match the replies of a newly tracked connection. Call it before the packets that caused
+    /// either are sent.
     #[inline(always)]
-    pub(crate) fn revoke_if_newly_tracked(&mut self, state: &WorkerState) {
+    pub(crate) fn revoke_outdated(&mut self, state: &mut WorkerState, tables: &Tables) {
+        if state.moved_macs != KeyFilter::default() {
+            let moved = std::mem::take(&mut state.moved_macs);
+            let Self { table, devices, prober, .. } = self;
+            learned::revoke_moved(Context { table, devices, tables, prober, state }, moved);
+        }
         let generation = state.connections.revocation_generation();
         if std::mem::replace(&mut self.revocation_generation, generation) != generation {
             self.revoke_wildcards(state);
@@ -428,20 +452,28 @@ impl Installer {
         let Some(decision) = self.prober.decide_flow(state, tables, devices, fields) else {
             return;
         };
+        // A flow for any ports exists already if it only leaves out this packet.
+        if !decision.matched.has_ports() && self.table.get(&decision.matched).is_some() {
+            return;
+        }
         // Do not offload a reset connection: if the RST was forged, a worker must see the next
         // packet to reopen the conntrack entry.
         if probe::saw_closed() || is_observed(state, tables, devices, &decision) {
             return;
         }
         // A flood from a LAN must not fill the table. It may also evict a half-open entry before the
-        // rest of an offloaded handshake is replayed.
-        if !probe::saw_only_established() && devices.is_between_parents(tables, &decision) {
-            return;
+        // rest of an offloaded handshake is replayed. Single UDP exchanges are never established, so
+        // a few of them get flows, as samples for service flows.
+        if !probe::saw_only_established() && devices.is_balanced_on_lan(tables, &decision) {
+            if fields.protocol != UDP || state.now < self.next_sample {
+                return;
+            }
+            self.next_sample = Nanos(state.now.0 + SAMPLE_INTERVAL_NS);
         }
         // Revoke any old reply flow, so that a worker sees the new connection's first reply.
         // Recorded TCP events have no order.
         if miss.is_first
-            && let Some(reply_flow) = self.table.find_connection(&opposite(tables, &decision))
+            && let Some(reply_flow) = find_opposite(&self.table, tables, &decision)
         {
             retire_as_stale(reply_flow);
         }
@@ -450,15 +482,10 @@ impl Installer {
         // queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
-        let mut flags = 0;
-        if !decision.matched.has_ports() {
-            flags |= required_ephemeral_port(state, tables, devices, &decision).flags();
-        }
-        if !self.table.insert(&decision, admission, flags) {
+        if !self.table.insert(&decision, admission, flags_of(state, tables, devices, &decision)) {
             return;
         }
-        devices.take_slot(from);
-        neighbors::insert(self.table.neighbors(), tables, devices, &decision);
+        self.complete_insertion(state, tables, from, &decision);
         if is_handshake && tcp_flags & ACK == 0 {
             self.install_reply(state, tables, &decision);
         }
@@ -469,8 +496,9 @@ impl Installer {
         let devices = &*self.devices;
         let fields = opposite(tables, request);
         let Some(from) = self.port_with_room(&fields) else { return };
+        let syn_ack = Segment { fields, ttl: u8::MAX, tcp_flags: SYN | ACK };
         if self.table.find_connection(&fields).is_some()
-            || self.has_flow(&fields, self.table.hash(&fields))
+            || self.has_flow(&syn_ack, self.table.hash(&fields))
         {
             return;
         }
@@ -484,11 +512,34 @@ impl Installer {
             return;
         }
         if let Some(request) = self.table.get(&request.matched)
-            && self.table.insert_reply(&decision, request, 0)
+            && self.table.insert_reply(
+                &decision,
+                request,
+                flags_of(state, tables, devices, &decision),
+            )
         {
-            devices.take_slot(from);
-            neighbors::insert(self.table.neighbors(), tables, devices, &decision);
+            self.complete_insertion(state, tables, from, &decision);
             self.has_bypassed_reply = true;
+        }
+    }
+
+    fn complete_insertion(
+        &self,
+        state: &WorkerState,
+        tables: &Tables,
+        from: PortId,
+        flow: &Decision,
+    ) {
+        self.devices.take_slot(from);
+        neighbors::insert(self.table.neighbors(), tables, &self.devices, flow);
+        let macs = LearnedMacs::of(tables, &self.devices, flow);
+        if macs.is_empty() {
+            return;
+        }
+        // Another worker may have moved an address since the probe, and missed the flow.
+        fence(SeqCst);
+        if !macs.are_in_place(tables, &state.fdb, state.tick) {
+            self.table.get(&flow.matched).inspect(Entry::retire);
         }
     }
 
@@ -498,6 +549,10 @@ impl Installer {
         let port = self.devices.find(fields.device)?.port;
         self.devices.has_free_slot(&self.table, port).then_some(port)
     }
+}
+
+fn find_opposite<'t>(table: &'t Table, tables: &Tables, flow: &Decision) -> Option<Entry<'t>> {
+    opposite_keys(tables, &flow.matched, &flow.result).find_map(|key| table.find_connection(&key))
 }
 
 fn is_observed(

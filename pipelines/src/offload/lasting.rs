@@ -8,6 +8,7 @@ use dataplane::flows::{Admission, Decision, Fields};
 use dataplane::time::Nanos;
 
 use super::opposite::opposite;
+use super::probe::flags_of;
 use super::sample::Context;
 use crate::tables::conntrack::{Meter, probe};
 
@@ -57,7 +58,11 @@ fn install_direction(context: &mut Context<'_>, fields: Fields, meter: Meter) ->
         && decision.matched.has_ports()
         && devices.has_free_slot(table, from)
         && table.find_connection(&fields).is_none()
-        && table.insert(&decision, Admission::AfterBacklog, 0);
+        && table.insert(
+            &decision,
+            Admission::AfterBacklog,
+            flags_of(state, tables, devices, &decision),
+        );
     if !is_inserted {
         return None;
     }

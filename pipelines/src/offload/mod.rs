@@ -16,7 +16,8 @@
 //!   events.
 //! - The sweeper derives flows for all TCP connections of a client to a server from those of
 //!   single connections (`services`), and likewise for all outside clients of a published port
-//!   (`published`). They need no replay, since the programs update conntrack for them.
+//!   (`published`) and of a VIP on a LAN (`balancer`). They need no replay, since the programs update conntrack for them.
+//! - A worker that moves a learned MAC address revokes its flows (`learned`).
 //! - Flows go on while the daemon is down. The programs then answer their senders' ARP and
 //!   neighbour discovery (`neighbors`), and their conntrack entries are refreshed when it returns
 //!   ([`Outage`]).
@@ -25,10 +26,12 @@
 //! [`Events`]: dataplane::flows::Events
 
 mod acl_rows;
+mod balancer;
 mod devices;
 mod index;
 mod install;
 mod lasting;
+mod learned;
 mod neighbors;
 mod observed;
 mod opposite;
@@ -39,7 +42,6 @@ mod sample;
 mod scope;
 mod services;
 mod sweep;
-mod wildcard;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
@@ -49,8 +51,14 @@ pub use scope::Scope;
 pub use sweep::Sweeper;
 
 /// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). Flows of version 0.6.0 have
-/// the value 32 too.
+/// the value 32 too. A flow for any ports also has the [`PortClasses`] that it leaves out.
+///
+/// [`PortClasses`]: crate::packet::port_classes::PortClasses
 mod flags {
+    use dataplane::wire::bit_field::BitField;
+
+    use crate::packet::port_classes::PortClasses;
+
     /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since
     /// seen a newer packet.
     pub(super) const STALE_EVENTS: u64 = 1;
@@ -61,21 +69,32 @@ mod flags {
     /// Only ACLs read the ports of the service flow's packets, so it depends on conntrack as a flow
     /// for any ports does. The tc programs read this flag.
     pub(super) const ONLY_ACLS: u64 = 128;
-    /// A flow for any ports matches only packets with an ephemeral port, and a service flow only
-    /// clients with one. The others may be replies of a [return path](crate::nat::return_path).
-    /// The tc programs read this flag.
-    pub(super) const NEEDS_EPHEMERAL_PORT: u64 = 256;
-    /// With [`NEEDS_EPHEMERAL_PORT`]: only the destination port counts for a flow for any ports.
-    /// The tc programs read this flag.
-    pub(super) const NEEDS_EPHEMERAL_DESTINATION: u64 = 512;
+    /// The service flow matches only clients with an ephemeral port. The others' packets may be
+    /// replies of a [return path](crate::nat::return_path). The tc programs read this flag.
+    pub(super) const NEEDS_EPHEMERAL_PORT: u64 = PortClasses::NO_EPHEMERAL_PORT.to_flags();
+    /// The flow matches nothing while the daemon is down. The tc programs read this flag.
+    pub(super) const NEEDS_DAEMON: u64 = 1 << 16;
+    /// A [filter](crate::tables::fdb::KeyFilter) of the flow's learned MAC addresses.
+    pub(super) const LEARNED_MACS: BitField = BitField::new(32..64);
 }
+
+#[cfg(all(test, not(loom)))]
+use crate::packet::{dhcp, port_classes, port_classes::PortClasses};
 
 #[cfg(all(test, not(loom)))]
 wire::c_header! {
     "offload.h";
     const NOTE_EPHEMERAL_CLIENTS = flags::EPHEMERAL_CLIENTS, NOTE_ONLY_ACLS = flags::ONLY_ACLS,
         NOTE_NEEDS_EPHEMERAL_PORT = flags::NEEDS_EPHEMERAL_PORT,
-        NOTE_NEEDS_EPHEMERAL_DESTINATION = flags::NEEDS_EPHEMERAL_DESTINATION;
+        NOTE_NEEDS_DAEMON = flags::NEEDS_DAEMON;
+    const CLASS_NO_EPHEMERAL_PORT = PortClasses::NO_EPHEMERAL_PORT.to_flags(),
+        CLASS_LOW_DESTINATION = PortClasses::LOW_DESTINATION.to_flags(),
+        CLASS_DHCP = PortClasses::DHCP.to_flags(),
+        CLASS_TO_HOST_STACK = PortClasses::TO_HOST_STACK.to_flags(),
+        CLASS_CLASHING_SOURCE = PortClasses::CLASHING_SOURCE.to_flags();
+    const DNS_PORT = port_classes::DNS_PORT, DHCP_SERVER_PORT = dhcp::DHCP_SERVER_PORT,
+        DHCP6_CLIENT_PORT = dhcp::DHCP6_CLIENT_PORT,
+        FIRST_SHARED_PORT = crate::tables::conntrack::snat::FIRST_SHARED_PORT;
     const RELAY_MAC_HEAD = u32::from_le_bytes(*crate::nat::published::RELAY_MAC.0.first_chunk().unwrap()),
         RELAY_MAC_TAIL = u32::from_le_bytes(*crate::nat::published::RELAY_MAC.0.last_chunk().unwrap());
     const LEASE_NS = outage::LEASE_NS,

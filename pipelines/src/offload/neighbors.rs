@@ -5,6 +5,8 @@
 use dataplane::flows::{Decision, Fields, Neighbor, NeighborTable, SLOTS};
 
 use super::devices::Devices;
+use super::flags::NEEDS_DAEMON;
+use super::learned::LearnedMacs;
 use crate::tables::services::Lan;
 use crate::tables::{Features, Tables};
 
@@ -72,10 +74,11 @@ impl NeighborUsers {
 pub(super) fn needed_by(
     tables: &Tables,
     devices: &Devices,
-    Decision { matched, result, .. }: &Decision,
+    flow @ Decision { matched, result, .. }: &Decision,
 ) -> [Option<Neighbor>; ENTRIES_PER_FLOW] {
+    let ends_with_daemon = LearnedMacs::of(tables, devices, flow).flags(tables) & NEEDS_DAEMON != 0;
     // Another host may take over a VIP, so a LAN gets no answer for the gateway's MAC address.
-    if is_from_lan_to_gateway(tables, devices, matched) {
+    if ends_with_daemon || is_from_lan_to_gateway(tables, devices, matched) {
         return Default::default();
     }
     let destination = matched.sockets()[1].ip();

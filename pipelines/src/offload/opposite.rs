@@ -11,6 +11,22 @@ pub(super) fn opposite(tables: &Tables, flow: &Decision) -> Fields {
     opposite_of(tables, &flow.matched, &flow.result)
 }
 
+/// The keys that the other direction of a flow can have. A balancer sends requests from its own MAC
+/// address, but a backend behind another LAN port may reply to the client's.
+#[inline]
+pub(super) fn opposite_keys(
+    tables: &Tables,
+    matched: &Fields,
+    result: &Fields,
+) -> impl Iterator<Item = Fields> + use<> {
+    let key = opposite_of(tables, matched, result);
+    let [client, _] = matched.mac_addresses();
+    let [source, backend] = result.mac_addresses();
+    let may_be_bridged =
+        result.device.is_parent() && result.device != matched.device && source != client;
+    [key].into_iter().chain(may_be_bridged.then(|| key.with_mac_addresses([backend, client])))
+}
+
 /// The key of the other direction of a flow whose packets arrive as `matched` and leave as
 /// `result`. Between hosts, [`RELAY_MAC`] stands for a host in one direction only:
 ///
@@ -21,7 +37,7 @@ pub(super) fn opposite(tables: &Tables, flow: &Decision) -> Fields {
 /// | of the host's kernel | gateway → endpoint | endpoint → relay |
 /// | for the peer's kernel | endpoint → relay | gateway → endpoint |
 #[inline]
-pub(super) fn opposite_of(tables: &Tables, matched: &Fields, result: &Fields) -> Fields {
+fn opposite_of(tables: &Tables, matched: &Fields, result: &Fields) -> Fields {
     let reversed = result.reversed();
     let Some((_, vni)) = result.tunnel() else { return reversed };
     let network = tables.vnis.find(Some(vni)).and_then(|segment| tables.segment(segment));

@@ -10,6 +10,7 @@ use dataplane::pipeline::Untraced;
 use dataplane::wire::{ipv4, ipv6, tcp};
 
 use super::devices::Devices;
+use super::learned::LearnedMacs;
 use super::opposite::opposite;
 use crate::context::classify::{classify, classify_inside};
 use crate::context::origin::Origin;
@@ -17,11 +18,11 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::packet::parse::MacAddresses;
-use crate::stateful::{self, EphemeralPort};
+use crate::packet::port_classes::PortClasses;
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
 use crate::tables::{Role, Tables};
-use crate::{egress, walk};
+use crate::{egress, stateful, walk};
 
 /// The ports in the synthetic packet for a port-wildcard flow.
 const PLACEHOLDER_PORTS: [u16; 2] = [49_152, 49_153];
@@ -64,7 +65,7 @@ impl Prober {
         let counters = std::mem::take(&mut state.balancing);
         state.tick = now.after(seconds);
         let predicted =
-            self.walk(state, tables, devices, decision.matched, tcp::ACK, Mode::Forecast);
+            self.walk(state, tables, devices, decision.matched, tcp::ACK, Mode::Inspect);
         state.tick = now;
         state.balancing = counters;
         predicted.as_ref() == Some(decision) && probe::saw_only_established()
@@ -86,14 +87,18 @@ impl Prober {
             self.walk(state, tables, devices, opposite(tables, decision), tcp::ACK, Mode::Replay);
         }
         let replays = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
-        replays.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
-            self.walk(state, tables, devices, decision.matched, flags, Mode::Replay).as_ref()
-                == Some(decision)
-        })
+        replays.into_iter().filter(|(has_passed, _)| *has_passed).fold(
+            true,
+            |is_same, (_, flags)| {
+                let replayed =
+                    self.walk(state, tables, devices, decision.matched, flags, Mode::Replay);
+                is_same && replayed.as_ref() == Some(decision)
+            },
+        )
     }
 
     /// The decision for the packets with these fields; `None` if the kernel cannot apply it, or if
-    /// conntrack lacks an entry for it. Conntrack does not change.
+    /// conntrack or the FDB lacks an entry for it. Conntrack does not change.
     pub(super) fn decide_flow(
         &mut self,
         state: &mut WorkerState,
@@ -101,7 +106,9 @@ impl Prober {
         devices: &Devices,
         fields: Fields,
     ) -> Option<Decision> {
-        self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
+        let decision = self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)?;
+        let macs = LearnedMacs::of(tables, devices, &decision);
+        macs.are_in_place(tables, &state.fdb, state.tick).then_some(decision)
     }
 
     /// The offload decision for the replies to a SYN; `None` unless it is the same for the SYN-ACK
@@ -113,7 +120,7 @@ impl Prober {
         devices: &Devices,
         fields: Fields,
     ) -> Option<Decision> {
-        let mut predict = |flags| self.walk(state, tables, devices, fields, flags, Mode::Forecast);
+        let mut predict = |flags| self.walk(state, tables, devices, fields, flags, Mode::Inspect);
         let decision = predict(tcp::SYN | tcp::ACK).filter(|_| probe::was_first_syn_ack())?;
         (decision.matched.has_ports() && predict(tcp::ACK) == Some(decision)).then_some(decision)
     }
@@ -142,7 +149,7 @@ impl Prober {
         state.cache = cache;
         self.0.give(packet.into_frame());
         decision.map(|decision| {
-            if depends_on_ports(state, tables, devices, &decision) {
+            if depends_on_ports(state, tables, devices, &decision, &probe) {
                 decision
             } else {
                 decision.map(Fields::any_ports)
@@ -194,9 +201,7 @@ fn derive_decision(
     let (Continue(verdict) | Break(verdict)) =
         walk::process::<Untraced>(state, tables, &origin, addresses, packet);
     let egress = devices.egress_of(tables, packet.in_port, verdict)?;
-    if !devices.can_offload(tables, (packet.in_port, &probe.fields), (egress, packet.data())) {
-        return None;
-    }
+    devices.check_path(tables, packet.in_port, egress).ok()?;
     let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
     // Packets for a peer skip the egress steps, since the kernel's VXLAN device encapsulates them.
@@ -217,28 +222,31 @@ fn derive_decision(
     })
 }
 
-/// Whether any stage that the flow passes reads its transport ports or tracks its connection.
+/// Whether any stage that a packet of the flow passes reads its transport ports or tracks its
+/// connection.
 fn depends_on_ports(
     state: &WorkerState,
     tables: &Tables,
     devices: &Devices,
     decision: &Decision,
+    packet: &Segment,
 ) -> bool {
     let Some(pair) = devices.address_pair(tables, decision) else { return true };
     decision.translates()
-        || devices.is_between_parents(tables, decision)
+        || devices.is_balanced_on_lan(tables, decision)
         || stateful::inspects_pair(state, tables, &pair)
-        || !stateful::required_ephemeral_port(state, tables, &pair).is_in(&decision.matched)
+        || stateful::inspected_classes(state, tables, &pair).has(PortClasses::of(packet))
 }
 
-/// What a flow for any ports has to [require](super::wildcard) of its packets.
-pub(super) fn required_ephemeral_port(
+/// The [flags](super::flags) that a flow needs, other than those of service flows.
+pub(super) fn flags_of(
     state: &WorkerState,
     tables: &Tables,
     devices: &Devices,
     decision: &Decision,
-) -> EphemeralPort {
-    let pair = devices.address_pair(tables, decision);
-    let required = |pair| stateful::required_ephemeral_port(state, tables, &pair);
-    pair.map_or(EphemeralPort::NotRequired, required)
+) -> u64 {
+    let pair = devices.address_pair(tables, decision).filter(|_| !decision.matched.has_ports());
+    let left_out = pair.map(|pair| stateful::inspected_classes(state, tables, &pair));
+    left_out.unwrap_or_default().to_flags()
+        | LearnedMacs::of(tables, devices, decision).flags(tables)
 }

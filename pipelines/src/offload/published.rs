@@ -32,17 +32,20 @@ const UNROUTABLE: [(IpAddr, u8); 6] = [
 
 /// A connection that can be generalised.
 pub(super) struct PublishedSample<'t> {
-    /// The flows of requests and of replies, without the client.
-    pub(super) flows: [Decision; 2],
-    pub(super) rows: [PublishedRow; 2],
+    /// The flow of requests without the client, and its row.
+    pub(super) request: (Decision, PublishedRow),
+    /// The same for replies, unless they do not pass this host.
+    pub(super) reply: Option<(Decision, PublishedRow)>,
     pub(super) entry: Connection,
     /// The service, if this host chooses the backend.
     pub(super) balanced: Option<&'t Arc<Service>>,
+    /// Whether it is a [balancer's](super::balancer).
+    pub(super) is_on_lan: bool,
 }
 
-/// The contents of the rows that flows may refer to.
+/// The contents of the rows that flows may refer to, each with one of its entries.
 #[derive(Default)]
-pub(super) struct PublishedRows(Vec<PublishedRow>);
+pub(super) struct PublishedRows(Vec<(PublishedRow, Connection)>);
 
 /// Whether these may be the fields of an outside client's request: from the host's kernel to a VIP,
 /// or relayed by a peer.
@@ -74,14 +77,15 @@ impl<'a> Context<'a> {
         }
         let client = fields.sockets()[0].ip();
         let excluded = excluded_clients(tables, pair.segment, client.is_ipv4())?;
-        let no_client = Socket { address: Address::UNSPECIFIED, port: 0 };
-        let words = Connection { client: no_client, source: 0, ..entry }.to_words();
+        let words = without_client(entry).to_words();
         let flows = [request.map(|end| end.without_end(0)), reply.map(|end| end.without_end(1))];
         let row_before =
             |other: &Decision| PublishedRow::new(words, other.matched.without_dscp(), &excluded);
-        let rows = [row_before(&flows[1])?, row_before(&flows[0])?];
+        let request = (flows[0], row_before(&flows[1])?);
+        let reply = Some((flows[1], row_before(&flows[0])?));
         let balanced = (!is_relayed).then_some(service);
-        (!rows[0].excludes(client)).then_some(PublishedSample { flows, rows, entry, balanced })
+        let sample = PublishedSample { request, reply, entry, balanced, is_on_lan: false };
+        (!request.1.excludes(client)).then_some(sample)
     }
 
     /// The NAT entry of a request's connection. Between hosts, packets have the published port.
@@ -103,12 +107,13 @@ impl PublishedRows {
         flows: &Table,
         shared: &ServiceTable,
         row: &PublishedRow,
+        entry: Connection,
     ) -> Option<usize> {
-        if let Some(number) = self.0.iter().position(|known| known == row) {
+        if let Some(number) = self.0.iter().position(|(known, _)| known == row) {
             return Some(number);
         }
         let number = if self.0.len() < ServiceTable::PUBLISHED_ROWS {
-            self.0.push(*row);
+            self.0.push((*row, entry));
             self.0.len() - 1
         } else {
             let mut is_used = [false; ServiceTable::PUBLISHED_ROWS];
@@ -117,10 +122,20 @@ impl PublishedRows {
             }
             is_used.iter().position(|is_used| !is_used)?
         };
-        self.0[number] = *row;
+        self.0[number] = (*row, entry);
         shared.set_published_row(number, row);
         Some(number)
     }
+
+    /// One of the entries of a row.
+    pub(super) fn entry(&self, number: usize) -> Option<&Connection> {
+        self.0.get(number).map(|(_, entry)| entry)
+    }
+}
+
+/// An entry as a row has it.
+pub(super) const fn without_client(entry: Connection) -> Connection {
+    Connection { client: Socket { address: Address::UNSPECIFIED, port: 0 }, source: 0, ..entry }
 }
 
 /// Whether a worker would create this entry for a new connection whose packets have these fields,
@@ -149,7 +164,11 @@ fn is_typical(
 
 /// The prefixes of the clients that workers drop or masquerade, or that are over their limit, and of
 /// the network's own addresses.
-fn excluded_clients(tables: &Tables, segment: SegmentId, is_v4: bool) -> Option<Vec<(IpAddr, u8)>> {
+pub(super) fn excluded_clients(
+    tables: &Tables,
+    segment: SegmentId,
+    is_v4: bool,
+) -> Option<Vec<(IpAddr, u8)>> {
     let row = tables.segment(segment)?;
     let (routes, gateway) = row.routes.as_ref().zip(row.gateway.as_ref())?;
     let own = gateway.v4.iter().copied().map(IpAddr::from);

@@ -18,6 +18,7 @@ use dataplane::wire::protocol::TCP;
 use super::acl_rows::Verdicts;
 use super::devices::Devices;
 use super::flags::{EPHEMERAL_CLIENTS, NEEDS_EPHEMERAL_PORT, ONLY_ACLS};
+use super::learned::LearnedMacs;
 use super::opposite::opposite;
 use super::probe::Prober;
 use crate::acl::{self, FixedVerdict};
@@ -60,9 +61,10 @@ impl Sample<'_> {
         self.verdicts.iter().any(Option::is_some)
     }
 
-    /// Whether its flows wait for the tc programs to have the NAT table, and the ACL table.
-    pub(super) fn needed_tables(&self) -> [bool; 2] {
-        [self.is_tracked || !self.has_acl(), self.has_acl()]
+    /// Whether its flows wait for the tc programs to have the NAT table, the ACL table, and the NAT
+    /// table on LANs.
+    pub(super) fn needed_tables(&self) -> [bool; 3] {
+        [self.is_tracked || !self.has_acl(), self.has_acl(), false]
     }
 }
 
@@ -81,6 +83,11 @@ impl<'a> Context<'a> {
             return None;
         }
         let [request, reply] = self.decide_connection(fields)?;
+        // The programs of these devices do not look for a client's service flows, so half of a
+        // handshake would need a worker.
+        if request.matched.device.is_parent() || reply.matched.device.is_parent() {
+            return None;
+        }
         let ports = devices.address_pair(tables, &request)?.ports;
         let sample = Sample {
             request,
@@ -113,16 +120,15 @@ impl<'a> Context<'a> {
         let mut sockets = request.matched.sockets().into_iter().chain(request.result.sockets());
         let has_return_path =
             sockets.any(|socket| connections.has_return_path(socket.ip().into(), *tick));
-        if has_return_path { NEEDS_EPHEMERAL_PORT } else { 0 }
+        LearnedMacs::of(self.tables, self.devices, request).flags(self.tables)
+            | if has_return_path { NEEDS_EPHEMERAL_PORT } else { 0 }
     }
 
     /// Whether a flow would match any ports, if its ends had no ACLs.
     fn only_acls_read(&self, flow: &Decision) -> bool {
         let Self { tables, devices, .. } = *self;
         let pair = devices.address_pair(tables, flow);
-        // A service flow does not refresh a learned MAC address.
-        !devices.learns_macs(tables, &flow.matched)
-            && !flow.translates()
+        !flow.translates()
             && pair.is_some_and(|pair| stateful::only_acls_inspect(self.state, tables, &pair))
     }
 

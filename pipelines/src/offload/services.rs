@@ -8,19 +8,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 
-use dataplane::flows::{Backends, Decision, Fields, ServiceFlow, ServiceTable, Table};
+use dataplane::flows::{
+    Backends, Decision, Fields, ServiceFlow, ServiceTable, StateMachine, Table,
+};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 
 use super::acl_rows::{AclRows, Verdicts};
+use super::balancer::direction_of;
+use super::devices::Devices;
 use super::lasting::LastingConnections;
+use super::learned::LearnedMacs;
 use super::published::{PublishedRows, PublishedSample, may_be_published};
 use super::sample::{Context, Sample};
 use crate::context::state::WorkerState;
 use crate::packet::address::Socket;
+use crate::tables::Tables;
 use crate::tables::conntrack::{Connection, IdleTimeout, Lookup, Target};
 use crate::tables::maps::Neighbor;
-use crate::tables::services::{Listener, Service};
+use crate::tables::services::{Direction, Listener, Service};
 
 /// Installs service flows. It is part of the [`Sweeper`](super::Sweeper).
 #[derive(Default)]
@@ -28,16 +34,18 @@ pub(super) struct ServiceFlows {
     /// `None` until the tc programs can use a conntrack table.
     service_table: Option<ServiceTable>,
     /// The number of connections of a kind that service flows support, which workers have handled
-    /// because the tc programs lacked the NAT table, and the ACL table.
-    pub(super) missed_connections: [u64; 2],
+    /// because the tc programs lacked the NAT table, the ACL table, and the NAT table on LANs.
+    pub(super) missed_connections: [u64; 3],
     acl_rows: AclRows,
-    published_rows: PublishedRows,
+    pub(super) published_rows: PublishedRows,
     lasting: LastingConnections,
     /// Whether a flow with ACL rows has left the table since the last sweep.
     pub(super) has_unused_rows: bool,
     /// For each service flow that new connections since the last sweep would need: one of those
     /// connections, and their number.
     samples: HashMap<Decision, (Fields, u64)>,
+    /// The same for the flows of a balancer on a LAN, in either direction.
+    lan_samples: HashMap<Decision, (Fields, u64)>,
     /// The service and the port of each Maglev table in the kernel.
     maglev_services: [Option<(Arc<Service>, u16)>; ServiceTable::MAGLEV_TABLES],
 }
@@ -60,20 +68,25 @@ impl ServiceFlows {
         }
     }
 
-    /// Keeps a newly offloaded flow as a sample, if it belongs to one TCP connection.
-    pub(super) fn add_sample(&mut self, decision: Decision) {
+    /// Keeps a newly offloaded flow as a sample, if it belongs to one connection.
+    pub(super) fn add_sample(&mut self, tables: &Tables, devices: &Devices, decision: Decision) {
         let Decision { matched, .. } = decision;
-        if matched.protocol == TCP && matched.has_ports() {
-            let keeps_client = matched.sockets()[0] == decision.result.sockets()[0];
-            let flow = if keeps_client && may_be_published(&matched) {
-                decision.map(|fields| fields.without_end(0))
-            } else {
-                without_client_port(decision, 0)
-            };
-            let (latest, count) = self.samples.entry(flow).or_insert((matched, 1));
-            // A repeated SYN installs the same flow again.
-            (*latest, *count) = (matched, *count + u64::from(*latest != matched));
-        }
+        let keeps_client = matched.sockets()[0] == decision.result.sockets()[0];
+        let (samples, flow) = if !matched.has_ports() {
+            return;
+        } else if devices.is_balanced_on_lan(tables, &decision) {
+            let is_reply = matches!(direction_of(tables, devices, &matched), Direction::Reply);
+            (&mut self.lan_samples, without_client_port(decision, is_reply.into()))
+        } else if matched.protocol != TCP {
+            return;
+        } else if keeps_client && may_be_published(&matched) {
+            (&mut self.samples, decision.map(|fields| fields.without_end(0)))
+        } else {
+            (&mut self.samples, without_client_port(decision, 0))
+        };
+        let (latest, count) = samples.entry(flow).or_insert((matched, 1));
+        // A repeated SYN installs the same flow again.
+        (*latest, *count) = (matched, *count + u64::from(*latest != matched));
     }
 
     /// Ends a sweep of the flow table. `clock` is the time of `CLOCK_MONOTONIC`.
@@ -92,11 +105,17 @@ impl ServiceFlows {
     /// Installs service flows for the samples collected since the last call.
     fn install(&mut self, mut context: Context<'_>) {
         let samples = std::mem::take(&mut self.samples);
-        if samples.is_empty() || context.table.is_traced() {
+        let lan_samples = std::mem::take(&mut self.lan_samples);
+        if samples.is_empty() && lan_samples.is_empty() || context.table.is_traced() {
             return;
         }
         let generation = context.state.connections.revocation_generation();
         let mut excluded_segments = HashSet::new();
+        for (fields, count) in lan_samples.into_values() {
+            if let Some(sample) = context.build_balancer_sample(fields, count) {
+                self.install_published(&context, &sample, count);
+            }
+        }
         for (fields, count) in samples.into_values() {
             if may_be_published(&fields) {
                 if let Some(sample) = context.build_published_sample(fields) {
@@ -129,23 +148,21 @@ impl ServiceFlows {
 
     /// The service table, if the tc programs have the conntrack tables that a sample needs.
     /// Otherwise its `count` connections are missed.
-    fn table_for(
-        &mut self,
-        [needs_nat, needs_acls]: [bool; 2],
-        count: u64,
-    ) -> Option<&ServiceTable> {
+    fn table_for(&mut self, needed: [bool; 3], count: u64) -> Option<&ServiceTable> {
         let table = self.service_table.as_ref();
-        let lacks_nat = needs_nat && !table.is_some_and(ServiceTable::has_nat);
-        let lacks_acls = needs_acls && table.and_then(ServiceTable::acls).is_none();
-        self.missed_connections[0] += count * u64::from(lacks_nat);
-        self.missed_connections[1] += count * u64::from(lacks_acls);
-        table.filter(|_| !lacks_nat && !lacks_acls)
+        let present =
+            table.map_or([false; 3], |it| [it.has_nat(), it.acls().is_some(), it.has_lans()]);
+        let lacking = [0, 1, 2].map(|index| needed[index] && !present[index]);
+        for (missed, is_lacking) in self.missed_connections.iter_mut().zip(lacking) {
+            *missed += count * u64::from(is_lacking);
+        }
+        table.filter(|_| lacking == [false; 3])
     }
 
     fn install_sample(&mut self, context: &Context<'_>, sample: &Sample<'_>) -> Option<()> {
         let Sample { request, reply, verdicts, flags, .. } = sample;
         if let Some(verdict) = verdicts.iter().flatten().next() {
-            let parameters = context.state.flows.kernel_parameters(&verdict.entry);
+            let parameters = context.state.flows.kernel_parameters(&verdict.entry, false);
             self.service_table.as_ref()?.set_acl_conntrack(parameters);
         }
         let [request_kinds, reply_kinds] = match sample.is_tracked {
@@ -167,36 +184,53 @@ impl ServiceFlows {
         Some(())
     }
 
-    /// Installs the flows of a published port for one backend. They count against no port's quota,
-    /// which a flood of connections exhausts just when they are needed. The rows limit their number.
+    /// Installs the flows of a published port or a balancer for one backend. Those for any client
+    /// count against no port's quota, which a flood of connections exhausts just when they are
+    /// needed. The rows limit their number for a published port, and the next hops for a balancer.
     fn install_published(
         &mut self,
         context: &Context<'_>,
         sample: &PublishedSample<'_>,
         count: u64,
     ) -> Option<()> {
-        let PublishedSample { flows, rows, entry, balanced } = sample;
-        let table = context.table;
-        let parameters = context.state.connections.kernel_parameters(entry);
-        self.table_for([true, false], count)?.set_conntrack(parameters);
+        let PublishedSample { request, reply, entry, balanced, is_on_lan } = *sample;
+        let Context { table, tables, devices, .. } = *context;
+        let machine = request.1.state_machine();
+        let parameters = context
+            .state
+            .connections
+            .kernel_parameters(&entry, machine == StateMachine::DirectRouting);
+        self.table_for([!is_on_lan, false, is_on_lan], count)?.set_conntrack(machine, parameters);
+        let only_backend = Backends::One(entry.backend.into());
         let backends = match balanced {
-            Some(service) => self.backend_choice(table, service, entry)?,
-            None => Backends::One(entry.backend.into()),
+            Some(service) => self.backend_choice(table, service, &entry)?,
+            None => only_backend,
         };
-        let reply_selector =
-            if flows[1].matched.tunnel().is_some() { entry.backend } else { entry.service };
         // Install the reply direction first, so that it is ready for the first SYN-ACK.
-        let directions = [
-            (&flows[1], &rows[1], reply_selector, Backends::One(entry.backend.into())),
-            (&flows[0], &rows[0], entry.backend, backends),
-        ];
-        for (flow, row, selector, backends) in directions {
-            let row =
-                self.published_rows.find_or_insert(table, self.service_table.as_ref()?, row)?;
-            let tracked = ServiceFlow::PublishedTracked { row, selector: selector.into() };
-            for kind in [tracked, ServiceFlow::PublishedLookup { row, backends }] {
-                if !table.has_service_flow(&flow.matched, kind)
-                    && !table.insert_service_flow(flow, kind, 0)
+        let reply = reply.map(|(flow, row)| {
+            let selector =
+                if flow.matched.tunnel().is_some() { entry.backend } else { entry.service };
+            (flow, row, selector, if is_on_lan { entry.mac_word() } else { 0 }, only_backend, 1)
+        });
+        let request = (request.0, request.1, entry.backend, 0, backends, 0);
+        for (flow, row, selector, last_word, backends, client) in reply.into_iter().chain([request])
+        {
+            let row = self.published_rows.find_or_insert(
+                table,
+                self.service_table.as_ref()?,
+                &row,
+                entry,
+            )?;
+            let tracked =
+                ServiceFlow::PublishedTracked { row, selector: selector.into(), last_word };
+            let lookup = ServiceFlow::PublishedLookup { row, backends };
+            let flags = LearnedMacs::of(tables, devices, &flow).flags(tables);
+            for (flow, kind) in [(flow, tracked), (flow.map(|end| end.without_end(client)), lookup)]
+            {
+                if is_on_lan && !sample.request.0.matched.has_wildcard_address() {
+                    self.insert(context, &flow, kind, &[None, None], flags)?;
+                } else if !table.has_service_flow(&flow.matched, kind)
+                    && !table.insert_service_flow(&flow, kind, flags)
                 {
                     return None;
                 }
@@ -269,7 +303,9 @@ impl ServiceFlows {
             Some(balanced) => self.backend_choice(context.table, balanced, &entry)?,
             None => Backends::One(backend),
         };
-        self.service_table.as_ref()?.set_conntrack(connections.kernel_parameters(&entry));
+        self.service_table
+            .as_ref()?
+            .set_conntrack(StateMachine::Tcp, connections.kernel_parameters(&entry, false));
         let selectors = [(backend, backends), (service, Backends::One(backend))];
         Some(selectors.map(|(selector, backends)| {
             let forwarding = ServiceFlow::Tracked { selector, last_word: entry.mac_word() };

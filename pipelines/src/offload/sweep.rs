@@ -10,22 +10,23 @@ use std::sync::atomic::fence;
 use dataplane::counters::PortCounters;
 use dataplane::flows::{Decision, Entry, Events, Fields, ServiceTable, Table};
 use dataplane::ids::PortId;
-use dataplane::time::{Nanos, Tick};
+use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
 
+use super::balancer::direction_of;
 use super::devices::Devices;
 use super::flags::{STALE_EVENTS, SWEPT_AS_RETIRED};
 use super::index::Index;
+use super::learned::{self, LearnedMacs};
 use super::outage::{LEASE_NS, Outage};
-use super::probe::{Prober, required_ephemeral_port};
+use super::probe::{Prober, flags_of};
 use super::sample::Context;
 use super::scope::Scope;
 use super::services::ServiceFlows;
 use crate::acl;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_ENCAP_LEN, V6_ENCAP_LEN};
-use crate::stateful::EphemeralPort;
-use crate::tables::fdb::Key;
+use crate::tables::fdb::KeyFilter;
 use crate::tables::policy::Direction;
 use crate::tables::{Tables, conntrack, services};
 
@@ -128,6 +129,12 @@ impl Sweeper {
         self.services.missed_connections[1]
     }
 
+    /// Like [`Sweeper::missed_connections`], for a balancer on a LAN. It counts only the connections
+    /// that workers have installed flows for.
+    pub const fn missed_lan_connections(&self) -> u64 {
+        self.services.missed_connections[2]
+    }
+
     /// Installs service flows from now on. The conntrack tables that the tc programs use must be
     /// the current ones, and must not be replaced.
     pub fn set_service_table(&mut self, table: ServiceTable) {
@@ -197,17 +204,17 @@ impl Sweeper {
         for entry in table.entries() {
             if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
-                if !self.devices.is_between_parents(tables, &entry.decision()) {
-                    self.services.add_sample(entry.decision());
-                }
+                self.services.add_sample(tables, &self.devices, entry.decision());
             }
             let is_active = !entry.is_live() || !entry.is_unused();
             let uses_learned_mac = self.index.uses_learned_mac(entry);
             if is_active || uses_learned_mac || clock.0 >= self.index.deadline_ns(entry) {
                 self.sweep_flow(pass, entry);
             }
-            let ages_out_soon =
-                || !self.has_same_mac_ports(tables, &entry.decision(), now.tick().after(2));
+            let ages_out_soon = || {
+                let macs = LearnedMacs::of(tables, &self.devices, &entry.decision());
+                !macs.are_in_place(tables, &self.state.fdb, now.tick().after(2))
+            };
             self.has_active_flows = self.has_active_flows
                 || is_active
                 || clock.0 + SECOND >= self.index.deadline_ns(entry)
@@ -215,7 +222,16 @@ impl Sweeper {
         }
         self.finish_pass(clock);
         let Self { devices, prober, state, services, .. } = self;
+        let generation = state.fdb.generation();
         services.finish_sweep(Context { table: &table, devices, tables, prober, state }, clock);
+        // A worker may have moved an address meanwhile, and missed the new flows.
+        fence(SeqCst);
+        if state.fdb.generation() != generation {
+            learned::revoke_moved(
+                Context { table: &table, devices, tables, prober, state },
+                KeyFilter::ALL,
+            );
+        }
     }
 
     /// Refreshes the conntrack entries of the connections that the kernel has forwarded, if the
@@ -326,23 +342,24 @@ impl Sweeper {
         decision: &Decision,
         idle_ns: u64,
     ) -> bool {
-        if !self.has_same_mac_ports(pass.tables, decision, self.state.tick) {
-            return false;
+        if self.index.uses_learned_mac(entry) {
+            let macs = LearnedMacs::of(pass.tables, &self.devices, decision);
+            if !macs.are_in_place(pass.tables, &self.state.fdb, self.state.tick) {
+                return false;
+            } else if idle_ns == 0 {
+                macs.refresh_source(pass.tables, &self.state);
+            }
         }
         if entry.is_service_flow() {
             return !pass.tables_changed;
         }
+        let lacks_flags = || {
+            let needed = flags_of(&self.state, pass.tables, &self.devices, decision);
+            needed & !entry.metadata().flags.load(Relaxed) != 0
+        };
         if !decision.matched.has_ports() {
-            // Revalidating a flow from a learning port also refreshes its source MAC address in the
-            // FDB.
-            let refreshes_mac =
-                idle_ns == 0 && self.devices.learns_macs(pass.tables, &decision.matched);
-            let matches_too_much = || {
-                EphemeralPort::of_flags(entry.metadata().flags.load(Relaxed))
-                    < required_ephemeral_port(&self.state, pass.tables, &self.devices, decision)
-            };
-            return !(pass.tables_changed || refreshes_mac)
-                || !matches_too_much() && self.probe_is_unchanged(pass, decision);
+            return !pass.tables_changed
+                || !lacks_flags() && self.probe_is_unchanged(pass, decision);
         }
         let Self { prober, state, devices, .. } = self;
         let replay = |events| prober.replay(state, pass.tables, devices, decision, events);
@@ -387,27 +404,6 @@ impl Sweeper {
         is_kept.then_some(clock.0 + extension_ns)
     }
 
-    /// Whether each learned MAC address of a flow is still on the same port in the FDB at the time
-    /// `at`.
-    fn has_same_mac_ports(
-        &self,
-        tables: &Tables,
-        Decision { matched, result, .. }: &Decision,
-        at: Tick,
-    ) -> bool {
-        let is_on_same_port = |end: &Fields, mac| {
-            let (port, segment) = self.devices.end(tables, end)?;
-            let key = Key::new(segment, mac)?;
-            let ageing = tables.segment(segment)?.ageing;
-            let learned_port = || Some(self.state.fdb.lookup(key, at, ageing)?.port);
-            Some(tables.static_macs.find(key).or_else(learned_port)? == port)
-        };
-        let sides = [(matched, matched.mac_addresses()[0]), (result, result.mac_addresses()[1])];
-        sides.into_iter().all(|(end, mac)| {
-            !self.devices.learns_macs(tables, end) || is_on_same_port(end, mac) == Some(true)
-        })
-    }
-
     fn set_time(&mut self, now: Nanos) {
         self.state.now = now;
         self.state.tick = now.tick();
@@ -416,10 +412,22 @@ impl Sweeper {
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
     fn update_counters(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
         let (packets, bytes) = entry.take_counts();
+        let new_entries = if entry.is_service_flow() { entry.take_new_entries() } else { 0 };
         if entry.is_service_lookup() {
             self.state.balancing.begun.add(bytes);
+            self.state.balancing.masqueraded.add(new_entries);
             return packets > 0;
-        } else if packets == 0 {
+        }
+        // A flow can open a connection, and then leave its first packet to a worker.
+        let row = entry.published_row().and_then(|row| self.services.published_rows.entry(row));
+        if let Some(traffic) = row.and_then(|connection| tables.traffic_of(connection))
+            && self.devices.is_balanced_on_lan(tables, decision)
+        {
+            let direction = direction_of(tables, &self.devices, &decision.matched);
+            traffic.add_bytes(self.state.worker, direction, bytes);
+            traffic.add_connections(self.state.worker, new_entries);
+        }
+        if packets == 0 {
             return false;
         }
         for (from, overhead) in self.port_counters(tables, &decision.matched) {

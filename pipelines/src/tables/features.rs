@@ -33,6 +33,7 @@ macro_rules! flags {
         }
     };
 }
+pub(crate) use flags;
 
 flags! {
     /// A set of a port's optional behaviours.
@@ -74,6 +75,8 @@ flags! {
     KEEPS_PRIORITY_TAG = 15,
     /// The underlay's port receives ESP at all addresses of the host.
     ANY_ADDRESS = 16,
+    /// The port is the parent device of networks.
+    PARENT = 17,
 }
 
 flags! {
@@ -95,4 +98,6 @@ flags! {
     HUB = 5,
     /// The network's rules apply to the packets that the hub relays.
     FILTERS_RELAYED = 6,
+    /// The network is an overlay, so the kernels of peers may have the gateway's addresses too.
+    OVERLAY = 7,
 }

@@ -10,7 +10,7 @@ pub mod conntrack;
 pub mod duplicates;
 pub mod exact;
 pub mod fdb;
-mod features;
+pub(crate) mod features;
 pub mod fragments;
 pub mod groups;
 pub mod host;

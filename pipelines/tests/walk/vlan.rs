@@ -33,7 +33,9 @@ pub(crate) fn add_trunk_port(tables: &mut Tables, port: u16, role: Role) {
         members.sort();
         members.dedup();
     }
-    *tables.port_mut(port) = Port { role, learns: true, mac_limit: MAC_LIMIT, ..Port::default() };
+    let features = pipelines::tables::Features::PARENT;
+    *tables.port_mut(port) =
+        Port { role, features, learns: true, mac_limit: MAC_LIMIT, ..Port::default() };
 }
 
 pub(crate) fn bench() -> Bench {

@@ -106,6 +106,46 @@ fn lan_ports_forward_and_learn_as_members_of_a_bridge() {
 }
 
 #[test]
+fn flows_between_cards_and_the_host_are_offloaded_until_the_daemon_dies() {
+    let testbed = Testbed::empty();
+    let host = testbed.add_namespace("host");
+    let [left, right] =
+        [("left", 11), ("right", 12)].map(|(card, number)| add_lan(&testbed, &host, card, number));
+    let [own, _] = Plan::addresses_of(1, 13);
+    let own_port = format!(
+        "[[port]]\nname = \"own\"\nnetwork = \"web\"\nkind = \"host\"\naddress = \"{own}/24\"\n"
+    );
+    let toml = BRIDGE.to_owned() + &card_toml("left", LAN) + &card_toml("right", LAN) + &own_port;
+    let switch = testbed.start_heddle(&host, MEMORY, &toml);
+    for server in [&right, &host] {
+        echo::serve(server, ECHO_PORT, 0);
+    }
+    let client = testbed.client();
+    let servers = Plan::addresses_of(1, 12).into_iter().chain([own]);
+    let streams = servers.map(|address| {
+        left.wait_for_ping(address);
+        let stream = client.wait_until_offloaded(echo::open(&left, (address, ECHO_PORT)));
+        echo::bulk_echo(&left, (address, ECHO_PORT));
+        stream
+    });
+    let _streams = Vec::from_iter(streams);
+
+    // Without a daemon, nothing would follow a moved address or pass the BPDUs that prevent a loop.
+    let socket = left
+        .connect_udp((Plan::addresses_of(1, 12)[0], ECHO_PORT).into(), Duration::from_millis(200));
+    wait_until("the datagrams pass", || (0..3).all(|_| echo::request_banner(&socket).is_ok()));
+    switch.kill().unwrap();
+    wait_until("the flows have ended", || (0..3).all(|_| echo::request_banner(&socket).is_err()));
+
+    let _switch = testbed.start_heddle(&host, MEMORY, BRIDGE);
+    wait_until("the cards are restored", || {
+        ["left", "right"].iter().all(|card| {
+            !host.exec(&format!("tc qdisc show dev {}", host_veth_name(card))).contains("clsact")
+        })
+    });
+}
+
+#[test]
 fn check_and_doctor_name_the_lan_key_and_a_reload_applies_it() {
     let testbed = Testbed::empty();
     let host = testbed.add_namespace("host");

@@ -38,9 +38,9 @@ pub fn load_variants() -> Result<(), Box<dyn Error>> {
     let lines = SharedLines::create_array(None, Layout { name: *b"vm-agent", version: 1 }, 1)?;
     let array = lines.fd().ok_or("the array has no descriptor")?;
     let programs = Programs::load(None, 67)?;
-    programs.start_tracking_in(Some(array), None)?;
-    programs.start_tracking_in(None, Some([array; 2]))?;
-    programs.start_tracking_in(None, None)?;
+    programs.start_tracking_in(Some(array), None, true)?;
+    programs.start_tracking_in(None, Some([array; 2]), false)?;
+    programs.start_tracking_in(None, None, false)?;
     Ok(())
 }
 

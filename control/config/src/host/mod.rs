@@ -170,8 +170,8 @@ keys! {
     /// [The library for AES-GCM](encryption.md#cipher-libraries) in ESP. auto is Intel's IPsec
     /// library where that is installed, and otherwise AWS-LC.
     crypto: Crypto = CRYPTO_FORMAT, default: "auto", restart: host.crypto;
-    /// Whether [the kernel forwards established flows](offload.md) of veth endpoints. With off,
-    /// workers forward every packet.
+    /// Whether [the kernel forwards established flows](offload.md). With off, workers forward
+    /// every packet.
     offload: Offload = choice!("auto" => Offload::Auto, "off" => Offload::Off), default: "auto",
         restart: host.offload;
     /// Whether new veth endpoints send TCP in GSO packets of up to 192 KiB. That is faster between

@@ -49,7 +49,7 @@ keys! {
     /// I/O backend of the parent device. Networks that share a parent must not set different
     /// backends.
     io: Io = Io::FORMAT, default: "auto", json: parent_device(network).map(|parent| parent.io);
-    /// Drive the parent with AF_PACKET, which [flow offload](offload.md#parents) needs, even before
+    /// Drive the parent with AF_PACKET, which [flow offload](offload.md#cards) needs, even before
     /// it has a veth endpoint, unless one of its networks sets `io`.
     prefer_offload: bool = BOOLEAN, default: false,
         json: lan_parent(network).filter(|parent| parent.prefer_offload).map(|_| true);

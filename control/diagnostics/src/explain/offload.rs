@@ -78,12 +78,8 @@ fn describe_obstacle(obstacle: Obstacle, names: &Names) -> String {
         Obstacle::Closed(port) => {
             format!("{} is rate-limited, mirrored or has too small an MTU", names.port(port))
         }
-        Obstacle::Learns(port) => {
-            format!("{} has `anti_spoof = false` or `lan = true`", names.port(port))
-        }
         Obstacle::Hairpin => "it leaves by the device that it arrives on".to_owned(),
         Obstacle::Encrypted => "its network is encrypted".to_owned(),
-        Obstacle::Relayed => "neither of its ends is a local endpoint".to_owned(),
         Obstacle::PolicyToOutside => {
             "its sender has an ACL or marking, and the kernel has no BTF or is locked down"
                 .to_owned()

@@ -15,6 +15,7 @@ pub(super) fn of_network(model: &Model, network: &Network) -> SegmentFlags {
     let is_hub = model.relays_frames(network);
     SegmentFlags::NONE
         .with(SegmentFlags::LEARNS_FROM_PEERS, has_lan || network.spec.learning)
+        .with(SegmentFlags::OVERLAY, network.spec.overlay.is_some())
         .with(SegmentFlags::HUB, is_hub)
         .with(SegmentFlags::FILTERS_RELAYED, is_hub && network.spec.policy.is_audit != Some(true))
         .with(SegmentFlags::FRAGMENTS, network.spec.fragment)

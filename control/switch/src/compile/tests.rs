@@ -260,7 +260,7 @@ segment 3: ageing 300, members [PortId(0), PortId(5)]
 port 0: Port { role: Trunk(Trunk { native: SegmentId(1), by_vlan: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), \
     (Vid(20), SegmentId(3))], by_segment: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
     (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(9000), vlan: None, identity: None, \
-    learns: true, isolation: Isolation(0), features: Features(64), mac_limit: 4294967295, storm: None, messages: \
+    learns: true, isolation: Isolation(0), features: Features(131136), mac_limit: 4294967295, storm: None, messages: \
     Some(RateLimiter { interval_ns: 250000, tolerance_ns: 99750000, due_ns: 0, load: LoadMeter { busy_until_ns: 0, \
     query_due_ns: 0 } }), policy: None }
 port 1: Port { role: Host(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), vlan: None, identity: None, \

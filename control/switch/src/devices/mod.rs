@@ -45,7 +45,7 @@ impl Part for Devices {
                 }
             }
             Phase::Settle if !context.plane.is_gate_closed() => {
-                let has_new_programs = context.plane.prepare_balancing(context.ports, &plan.next);
+                let has_new_programs = context.plane.prepare_offload(context.ports, &plan.next);
                 if has_new_programs || has_new_ports {
                     context.plane.update_offload_ports(context.ports, false)?;
                 }
@@ -80,7 +80,10 @@ impl Devices {
         let (events, opened) = context.ports.reconcile(context.plane)?;
         self.reconcile_isolation(&events, context);
         let is_transit_changed = context.plane.transit_index().is_some_and(|id| events.concern(id));
-        context.plane.prepare_balancing(context.ports, context.model());
+        if !opened.is_empty() {
+            context.plane.prepare_tunnels(context.ports, context.model())?;
+        }
+        context.plane.prepare_offload(context.ports, context.model());
         context.plane.update_offload_ports(context.ports, is_transit_changed)?;
         Ok((events, opened))
     }

@@ -1,6 +1,6 @@
 //! Opens, changes and closes the ports of a plan's objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
@@ -8,7 +8,7 @@ use model::objects::{Change, Endpoint, Model};
 
 use crate::host_network::publishes_locally;
 use crate::part::Context;
-use crate::plane::{Plane, Ports};
+use crate::plane::{Plane, Ports, share_frames};
 
 /// Closes the ports of removed objects, to which the tables no longer refer.
 pub(super) fn remove(
@@ -30,7 +30,7 @@ pub(super) fn remove(
             _ => {}
         }
     }
-    update_shared_devices(ports, plane, removals, next)
+    update_shared_devices(ports, plane, instance, removals, next)
 }
 
 /// Opens or updates the ports of added and changed objects.
@@ -44,7 +44,7 @@ pub(super) fn add(
         add_one(change, next, context)?;
     }
     context.ports.finish_batch(context.plane)?;
-    update_shared_devices(context.ports, context.plane, additions, next)
+    update_shared_devices(context.ports, context.plane, context.instance, additions, next)
 }
 
 /// Lets the added ports pass packets, once the tables have them.
@@ -114,10 +114,11 @@ fn add_one(change: &Change, model: &Model, context: &mut Context<'_>) -> Result<
     Ok(())
 }
 
-/// Updates the uplinks' MAC address filters and the underlay's list of networks.
+/// Updates the uplinks' MAC address filters, the I/O modes of LAN ports, and the underlay's list of networks.
 fn update_shared_devices(
     ports: &mut Ports,
     plane: &Plane,
+    instance: &str,
     changes: &[Change],
     model: &Model,
 ) -> Result<(), WorkerError> {
@@ -131,7 +132,17 @@ fn update_shared_devices(
         | Change::NetworkChanged { new: network, .. } => Some(network),
         _ => None,
     });
-    let parents = networks.filter_map(|network| network.spec.parent.as_ref());
+    let networks: BTreeMap<_, _> = networks.map(|network| (&network.spec.name, network)).collect();
+    for network in networks.values().filter(|network| model.has_lan_port(&network.spec.name)) {
+        for card in model.members().filter(|endpoint| endpoint.spec.lan) {
+            if ports.port(card.id).is_some()
+                && network_of(card).is_some_and(|own| share_frames(own, network))
+            {
+                ports.put_endpoint(plane, instance, model, card)?;
+            }
+        }
+    }
+    let parents = networks.values().filter_map(|network| network.spec.parent.as_ref());
     let devices: BTreeSet<&str> = parents.map(|parent| &*parent.device).collect();
     for uplink in devices.into_iter().filter_map(|device| model.uplinks.get(device)) {
         ports.update_uplink(plane, uplink, model)?;

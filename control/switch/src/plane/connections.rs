@@ -49,9 +49,9 @@ enum Tracking {
     /// The programs of an earlier process may still be loaded.
     #[default]
     Inherited,
-    /// For the NAT table and the ACL table: whether the tc programs have got it, or that has
-    /// failed. It is not attempted again.
-    Attempted([bool; 2]),
+    /// For the NAT table, the ACL table, and the NAT table on LANs: whether the tc programs have got
+    /// it, or that has failed. It is not attempted again.
+    Attempted([bool; 3]),
 }
 
 pub(crate) struct Connections {
@@ -159,19 +159,23 @@ impl Connections {
         let offload = datapath.offload.zip(datapath.programs).filter(|_| !datapath.is_taking_over);
         let Some((FlowOffload { sweeper, .. }, programs)) = offload else { return Ok(()) };
         if self.tc_tracking == Tracking::Inherited {
-            self.tc_tracking = Tracking::Attempted([false; 2]);
+            self.tc_tracking = Tracking::Attempted([false; 3]);
             programs.stop_tracking()?;
         }
         let missed =
             [sweeper.borrow().missed_connections(), sweeper.borrow().missed_acl_connections()];
-        let needed @ [needs_nat, needs_acl] =
-            missed.map(|count| count >= CONNECTIONS_BEFORE_TRACKING);
+        let [needs_nat, needs_acl] = missed.map(|count| count >= CONNECTIONS_BEFORE_TRACKING);
+        // Most connections from a LAN leave no sample.
+        let created = datapath.workers.balance_counters.iter().map(|worker| worker.begun.read());
+        let has_lans = sweeper.borrow().missed_lan_connections() > 0
+            && created.sum::<u64>() >= CONNECTIONS_BEFORE_TRACKING;
+        let needed @ [needs_nat, ..] = [needs_nat || has_lans, needs_acl, has_lans];
         if self.tc_tracking == Tracking::Attempted(needed) {
             return Ok(());
         }
         self.tc_tracking = Tracking::Attempted(needed);
         self.tracking_error = None;
-        for (index, is_needed) in needed.into_iter().enumerate() {
+        for (index, is_needed) in [needs_nat, needs_acl].into_iter().enumerate() {
             let previous = self.tables.current();
             if is_needed && !previous[index].is_bpf_usable() {
                 self.tables.move_to_array(index)?;
@@ -181,7 +185,7 @@ impl Connections {
         let nat = needs_nat.then(|| self.tables.nat().file().ok_or("the NAT table has no file"));
         let acl = needs_acl
             .then(|| self.tables.acl().files_with_meters().ok_or("the ACL table has no file"));
-        let services = programs.start_tracking_in(nat.transpose()?, acl.transpose()?)?;
+        let services = programs.start_tracking_in(nat.transpose()?, acl.transpose()?, has_lans)?;
         sweeper.borrow_mut().set_service_table(services);
         Ok(())
     }

@@ -60,8 +60,9 @@ pub(super) fn spec_in(instance: &str, model: &Model, endpoint: &Endpoint) -> Opt
                 _ => Management::Full,
             };
         }
-        if let PortSpec::Host(HostDevice::Existing { is_lan, .. }) = &mut spec {
+        if let PortSpec::Host(HostDevice::Existing { is_lan, prefers_offload, .. }) = &mut spec {
             *is_lan = endpoint.spec.lan;
+            *prefers_offload = *is_lan && has_offloaded_endpoint(model, network);
         }
         return Some(spec);
     };
@@ -109,7 +110,15 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
             let netns = netns.as_ref().map(netns_path);
             let name = name.clone();
             let mtu = network.spec.mtu;
-            PortSpec::Host(HostDevice::Existing { netns, name, io: *io, mtu, is_lan: false })
+            let (is_lan, prefers_offload) = Default::default();
+            PortSpec::Host(HostDevice::Existing {
+                netns,
+                name,
+                io: *io,
+                mtu,
+                is_lan,
+                prefers_offload,
+            })
         }
         config::PortDevice::Handover { name, netns, io } => {
             // The container engine configures addresses and routes; `reply_routes` adds the source
@@ -130,17 +139,37 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
     let uses_parent = |network: &&Arc<Network>| {
         network.spec.parent.as_ref().is_some_and(|parent| parent.device == name)
     };
-    let has_veths = (model.networks.values().filter(uses_parent)).any(|network| {
-        model.endpoints_of(&network.spec.name).any(|endpoint| can_offload(model, endpoint))
-    });
-    PortSpec::Host(HostDevice::Parent { name, io: uplink.io, macs, mtu: uplink.mtu, has_veths })
+    let network = model.networks.values().find(uses_parent);
+    let prefers_offload = network.is_some_and(|network| has_offloaded_endpoint(model, network));
+    PortSpec::Host(HostDevice::Parent {
+        name,
+        io: uplink.io,
+        macs,
+        mtu: uplink.mtu,
+        prefers_offload,
+    })
 }
 
-/// Whether an endpoint's flows can be offloaded. Only a guest's TAP and a veth with packet sockets
-/// get a tc program.
+/// Whether a network, or another one on its parent, has an endpoint that [`can_offload`].
+fn has_offloaded_endpoint(model: &Model, network: &Network) -> bool {
+    let is_linked = |endpoint: &&Arc<Endpoint>| {
+        model.networks.get(&endpoint.spec.network).is_some_and(|other| share_frames(network, other))
+    };
+    model.members().filter(|endpoint| can_offload(model, endpoint)).any(|it| is_linked(&it))
+}
+
+/// Whether the ports of two networks can exchange frames: they are the same, or share a parent.
+pub(crate) fn share_frames(network: &Network, other: &Network) -> bool {
+    let parents = network.spec.parent.as_ref().zip(other.spec.parent.as_ref());
+    network.spec.name == other.spec.name || parents.is_some_and(|(a, b)| a.device == b.device)
+}
+
+/// Whether heddle creates a device with a tc program for an endpoint: a guest's TAP, the host's, or
+/// a veth with packet sockets.
 pub(crate) fn can_offload(model: &Model, endpoint: &Endpoint) -> bool {
     use config::PortDevice::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
+        || endpoint.spec.is_host()
         || model
             .guest(&endpoint.spec.name)
             .is_some_and(|guest| guest.config.device.vhost_user().is_none())

@@ -68,7 +68,7 @@ impl DeviceKind for EngineDevice {
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
-        self.veth_io.map(FrameMatch::All)
+        self.veth_io.map(FrameMatch::all)
     }
 
     fn container_device(&self) -> Option<(PathBuf, String)> {
@@ -145,7 +145,7 @@ impl EngineDevice {
         } else if io == Io::AfXdp {
             veth::disable_vlan_insertion(&netns, &self.config.name)?;
         }
-        let backend = queues.open_backend(private, &near, FrameMatch::All(io))?;
+        let backend = queues.open_backend(private, &near, FrameMatch::all(io))?;
         Ok(Device::Socket { link: near, netns: netns_id, drive: backend, adopted: is_adopted })
     }
 

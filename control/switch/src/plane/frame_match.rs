@@ -16,14 +16,14 @@ use super::io_backend::IoBackendError;
 const LOCAL_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
 const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 
-/// Which of a device's frames are heddle's, and the configured I/O mode.
+/// Which of a device's frames are heddle's, and the configured I/O mode. `prefers_offload` is set if
+/// the device exchanges frames with TAPs or veths, for which offload is faster than AF_XDP.
 #[derive(Clone, Copy)]
 pub(super) enum FrameMatch<'a> {
     /// Every frame: the host does not use the device.
-    All(Io),
-    /// Frames for these MAC addresses on a parent device. `has_veths` is set if the parent has
-    /// endpoints whose flows can be offloaded.
-    Macs { io: Io, macs: &'a MacSet, has_veths: bool },
+    All { io: Io, prefers_offload: bool },
+    /// Frames for these MAC addresses on a parent device.
+    Macs { io: Io, macs: &'a MacSet, prefers_offload: bool },
     /// Tunnel packets from peers, on a device shared with the host.
     Tunnels(Transport, &'a Tunnels),
 }
@@ -79,9 +79,21 @@ impl Tunnels {
 }
 
 impl FrameMatch<'_> {
+    /// Every frame of a device that heddle has created.
+    pub(super) const fn all(io: Io) -> Self {
+        Self::All { io, prefers_offload: false }
+    }
+
+    pub(super) const fn prefers_offload(&self) -> bool {
+        matches!(
+            self,
+            Self::All { prefers_offload: true, .. } | Self::Macs { prefers_offload: true, .. }
+        )
+    }
+
     pub(super) fn excludes_xdp(&self) -> bool {
         match self {
-            Self::All(io) | Self::Macs { io, .. } => *io == Io::AfPacket,
+            Self::All { io, .. } | Self::Macs { io, .. } => *io == Io::AfPacket,
             Self::Tunnels(io, tunnels) => {
                 *io == Transport::Udp || tunnels.fragments || tunnels.answers_any_address
             }
@@ -90,7 +102,7 @@ impl FrameMatch<'_> {
 
     pub(super) fn requires_xdp(&self) -> bool {
         match self {
-            Self::All(io) | Self::Macs { io, .. } => *io == Io::AfXdp,
+            Self::All { io, .. } | Self::Macs { io, .. } => *io == Io::AfXdp,
             Self::Tunnels(io, _) => *io == Transport::AfXdp,
         }
     }
@@ -99,7 +111,7 @@ impl FrameMatch<'_> {
     /// can be used instead.
     pub(super) fn fallback_advice(&self) -> Option<&'static str> {
         self.requires_xdp().then_some(match self {
-            Self::All(_) => "set io = \"auto\" for this port",
+            Self::All { .. } => "set io = \"auto\" for this port",
             Self::Macs { .. } => "set io = \"auto\" in every network of this parent",
             Self::Tunnels(..) => {
                 "set io = \"auto\" in [underlay], and remove every `udp_encap` key"
@@ -116,7 +128,7 @@ impl FrameMatch<'_> {
     /// The XDP match rules for the device `name`; `None` redirects every frame.
     pub(super) fn xdp_rules(&self, name: &str) -> Result<Option<Vec<Rule>>, IoBackendError> {
         match *self {
-            Self::All(_) => Ok(None),
+            Self::All { .. } => Ok(None),
             Self::Macs { macs: None, .. } => Err(IoBackendError::AnyMac(name.to_owned())),
             Self::Macs { macs: Some(macs), .. } => {
                 Ok(Some(macs.iter().copied().map(Rule::Mac).collect()))
@@ -178,9 +190,9 @@ mod tests {
             bridge.replace("bridge", "overlay")
         );
         for (frame_match, text) in [
-            (FrameMatch::All(Io::AfXdp), format!("{bridge}{port}")),
+            (FrameMatch::all(Io::AfXdp), format!("{bridge}{port}")),
             (
-                FrameMatch::Macs { io: Io::AfXdp, macs: &None, has_veths: false },
+                FrameMatch::Macs { io: Io::AfXdp, macs: &None, prefers_offload: false },
                 format!("{bridge}parent = \"eth0\"\n"),
             ),
             (FrameMatch::Tunnels(Transport::AfXdp, &tunnels), underlay),
@@ -194,6 +206,6 @@ mod tests {
             let advised_config = format!("{}\n{setting}\n", kept_lines.join("\n"));
             assert!(Configuration::parse(&advised_config, "test").is_ok(), "{advised_config}");
         }
-        assert_eq!(FrameMatch::All(Io::Auto).fallback_advice(), None);
+        assert_eq!(FrameMatch::all(Io::Auto).fallback_advice(), None);
     }
 }

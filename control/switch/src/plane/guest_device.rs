@@ -60,7 +60,7 @@ impl DeviceKind for GuestDevice {
         // Whatever is not offloaded ends here, so the host's stack gets no frame of the guest.
         isolate::attach_last(&mut netlink, index, 1)?;
         let link = self.configure(&mut netlink)?;
-        let backend = queues.open_backend(&netns, &link, FrameMatch::All(Io::AfPacket))?;
+        let backend = queues.open_backend(&netns, &link, FrameMatch::all(Io::AfPacket))?;
         Ok(Device::Socket {
             link,
             netns: netns.identity()?,
@@ -93,7 +93,7 @@ impl DeviceKind for GuestDevice {
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
-        Some(FrameMatch::All(Io::AfPacket))
+        Some(FrameMatch::all(Io::AfPacket))
     }
 
     fn socket_netns(&self, _: &PortResources) -> Result<Netns, PortResourcesError> {

@@ -17,15 +17,22 @@ use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
 use crate::stable_text::StableText;
 
-/// A device that is found by its name. `mtu` is the MTU that its networks need.
+/// A device that is found by its name. `mtu` is the MTU that its networks need, and
+/// `prefers_offload` is as in [`FrameMatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostDevice {
     /// An endpoint's device, in `netns` or else in the host's namespace. `is_lan` is the port's
     /// key `lan`.
-    Existing { netns: Option<PathBuf>, name: String, io: Io, mtu: Mtu, is_lan: bool },
-    /// The parent of networks, shared with the host. `has_veths` is set if one of its endpoints can
-    /// have offloaded flows.
-    Parent { name: String, io: Io, macs: MacSet, mtu: Mtu, has_veths: bool },
+    Existing {
+        netns: Option<PathBuf>,
+        name: String,
+        io: Io,
+        mtu: Mtu,
+        is_lan: bool,
+        prefers_offload: bool,
+    },
+    /// The parent of networks, shared with the host.
+    Parent { name: String, io: Io, macs: MacSet, mtu: Mtu, prefers_offload: bool },
     /// The device that carries the tunnels, shared with the host.
     Underlay { name: String, io: Transport, tunnels: Tunnels, required_mtu: Option<RequiredMtu> },
 }
@@ -51,9 +58,11 @@ impl HostDevice {
 
     pub(super) fn matched_frames(&self) -> FrameMatch<'_> {
         match self {
-            Self::Existing { io, .. } => FrameMatch::All(*io),
-            Self::Parent { io, macs, has_veths, .. } => {
-                FrameMatch::Macs { io: *io, macs, has_veths: *has_veths }
+            Self::Existing { io, prefers_offload, .. } => {
+                FrameMatch::All { io: *io, prefers_offload: *prefers_offload }
+            }
+            Self::Parent { io, macs, prefers_offload, .. } => {
+                FrameMatch::Macs { io: *io, macs, prefers_offload: *prefers_offload }
             }
             Self::Underlay { io, tunnels, .. } => FrameMatch::Tunnels(*io, tunnels),
         }
@@ -160,7 +169,7 @@ mod tests {
     fn parent_is_reopened_only_for_a_new_io_mode_or_mac_policy() {
         let spec = |io, macs| {
             let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
-            HostDevice::Parent { name, io, macs, mtu, has_veths: false }
+            HostDevice::Parent { name, io, macs, mtu, prefers_offload: false }
         };
         let mac_set = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
         let old_spec = spec(Io::Auto, mac_set(1));

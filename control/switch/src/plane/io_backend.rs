@@ -30,7 +30,7 @@ use pipelines::switch::Switch;
 
 pub(super) use error::IoBackendError;
 pub(super) use inherit::{adopt_stored, take_over};
-pub(super) use predict::predict;
+pub(super) use predict::{predict, uses_sockets};
 pub(super) use state::BackendReason;
 pub use state::IoBackend;
 pub(super) use xdp_backend::{open_xdp, receiving_stack};
@@ -58,6 +58,8 @@ pub(super) struct OpenRequest<'a> {
     pub is_own_device: bool,
     /// Whether it is a guest's TAP.
     pub is_guest: bool,
+    /// Whether it is a device in the host's namespace that heddle did not create.
+    pub is_on_host: bool,
     /// Whether a LAN is behind the port.
     pub is_lan: bool,
     /// Where the readers of packet sockets report saturation, if more can be added.
@@ -85,6 +87,7 @@ impl<'a> OpenRequest<'a> {
             frame_match,
             is_own_device,
             is_guest: spec.is_guest(),
+            is_on_host: spec.host_device().is_some_and(|device| device.netns_path().is_none()),
             is_lan: spec.host_device().is_some_and(HostDevice::is_lan),
             saturation: None,
         }
@@ -120,7 +123,7 @@ impl OpenedBackend {
         let esp = if has_esp { EspSockets::Open } else { EspSockets::NotNeeded };
         let backend = match request.frame_match {
             FrameMatch::Tunnels(..) => IoBackend::Udp { why, esp, refused: None },
-            FrameMatch::All(_) | FrameMatch::Macs { .. } => IoBackend::Packet(why),
+            FrameMatch::All { .. } | FrameMatch::Macs { .. } => IoBackend::Packet(why),
         };
         Self { placements: queues.into_iter().map(Placement::Here).collect(), backend }
     }
@@ -188,7 +191,7 @@ fn choose(
         (_, Some("veth")) => BackendReason::Veth,
         (_, Some(_)) => BackendReason::Virtual,
         (FrameMatch::Macs { macs: None, .. }, None) => BackendReason::AnyMac,
-        (FrameMatch::Macs { has_veths: true, .. }, None) => BackendReason::Offload,
+        (_, None) if frame_match.prefers_offload() => BackendReason::Offload,
         (_, None) if !has_zero_copy()? => BackendReason::CopyMode,
         (_, None) => BackendReason::Hardware,
     };
@@ -360,7 +363,11 @@ fn packet_sockets(
 }
 
 fn frames_to_receive(request: &OpenRequest<'_>) -> Frames {
-    if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
+    if matches!(request.frame_match, FrameMatch::All { .. }) {
+        Frames::All
+    } else {
+        Frames::ForOthers
+    }
 }
 
 /// The BPF socket filter that keeps offloaded packets from also reaching the workers. The offload
@@ -369,8 +376,10 @@ fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
     let programs = request.resources.offload();
     match request.frame_match {
         FrameMatch::Macs { .. } => programs.loaded()?.parent_filter().ok(),
-        _ if request.is_guest => programs.load()?.guest_filter().ok(),
-        _ => request.is_own_device.then(|| programs.load()?.socket_filter().ok())?,
+        _ if request.is_guest => programs.load()?.device_filter().ok(),
+        _ if request.is_own_device => programs.load()?.socket_filter().ok(),
+        // The indices of another namespace's devices would match the flows of the host's.
+        _ => programs.loaded().filter(|_| request.is_on_host)?.device_filter().ok(),
     }
 }
 
@@ -391,10 +400,11 @@ mod tests {
         use BackendKind::{Sockets, Xdp};
 
         let (listed_macs, any_mac) = (Some(BTreeSet::new()), None);
-        for (kind, parent_macs, has_veths, zero_copy, chosen) in [
+        for (kind, parent_macs, prefers_offload, zero_copy, chosen) in [
             (Some("veth"), None, false, true, (Sockets, BackendReason::Veth)),
             (Some("bond"), Some(&listed_macs), false, true, (Sockets, BackendReason::Virtual)),
             (None, None, false, true, (Xdp, BackendReason::Hardware)),
+            (None, None, true, true, (Sockets, BackendReason::Offload)),
             (None, None, false, false, (Sockets, BackendReason::CopyMode)),
             (None, Some(&listed_macs), false, true, (Xdp, BackendReason::Hardware)),
             (None, Some(&listed_macs), false, false, (Sockets, BackendReason::CopyMode)),
@@ -402,8 +412,8 @@ mod tests {
             (None, Some(&any_mac), false, true, (Sockets, BackendReason::AnyMac)),
         ] {
             let frame_match = |io| match parent_macs {
-                Some(macs) => FrameMatch::Macs { io, macs, has_veths },
-                None => FrameMatch::All(io),
+                Some(macs) => FrameMatch::Macs { io, macs, prefers_offload },
+                None => FrameMatch::All { io, prefers_offload },
             };
             let choose = |frame_match| choose(&frame_match, &link(kind), || Ok(zero_copy)).unwrap();
             assert_eq!(choose(frame_match(Io::Auto)), chosen);

@@ -96,7 +96,7 @@ use tokio::sync::Notify;
 
 pub use conntrack_tables::conntrack_tables;
 pub use derive_spec::locate_device;
-pub(crate) use derive_spec::{can_offload, netns_path};
+pub(crate) use derive_spec::{can_offload, netns_path, share_frames};
 pub use device::DeviceError;
 pub(crate) use engine_device::created_name;
 pub use engine_device::remove_forgotten;
@@ -296,7 +296,13 @@ impl Plane {
         self.tables.collect();
         let now = self.now().tick();
         let is_taking_over = self.is_taking_over();
-        self.mac_table.sweep(&mut self.tables, now, is_taking_over)
+        let has_flush = self.mac_table.has_pending_flush();
+        self.mac_table.sweep(&mut self.tables, now, is_taking_over)?;
+        // A flushed address does not count as moved when it appears at another port.
+        if has_flush {
+            self.age_flows();
+        }
+        Ok(())
     }
 
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.

@@ -167,7 +167,10 @@ impl FlowOffload {
     ) -> Vec<offload::Device> {
         let attach_port = |port: &mut Port| {
             let hook = port::tc_hook(port)?;
-            let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent);
+            if !port.offload.is_attached() && port::has_no_flows(port, context.tables) {
+                return None;
+            }
+            let needs_transit = matches!(hook, Hook::HostLink | Hook::Parent | Hook::Device);
             if needs_transit && self.transit == TransitVeth::Unchecked {
                 let index = transit::ensure_veth(context.resources, context.programs);
                 self.transit = index.map_or_else(TransitVeth::Unavailable, TransitVeth::Ready);
@@ -188,10 +191,12 @@ impl Plane {
         Some(index)
     }
 
-    /// Loads the programs once a parent with packet sockets leads to external backends. Returns
-    /// whether it has done so now.
-    pub(crate) fn prepare_balancing(&self, ports: &Ports, model: &Model) -> bool {
+    /// Loads the programs once a device of the host with packet sockets can have flows: a port of
+    /// kind `device`, or a parent that leads to external backends or to the host. Returns whether it
+    /// has done so now.
+    pub(crate) fn prepare_offload(&self, ports: &Ports, model: &Model) -> bool {
         let programs = self.resources.offload();
+        let tables = self.tables.current();
         let has_backends = |device: &String| {
             let mut networks = model.networks.values();
             networks.any(|network| {
@@ -200,9 +205,11 @@ impl Plane {
             })
         };
         let needs_programs = |port: &Port| match &port.spec {
-            PortSpec::Host(HostDevice::Parent { name, .. }) => {
-                port::tc_hook(port).is_some() && has_backends(name)
+            _ if port::tc_hook(port).is_none() => false,
+            PortSpec::Host(HostDevice::Parent { name, prefers_offload, .. }) => {
+                *prefers_offload || has_backends(name)
             }
+            PortSpec::Host(HostDevice::Existing { .. }) => !port::has_no_flows(port, &tables),
             _ => false,
         };
         programs.loaded().is_none()

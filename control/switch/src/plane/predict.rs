@@ -1,6 +1,6 @@
 //! Predicts the I/O backends of the host's own devices, without changing them.
 
-use model::objects::Model;
+use model::objects::{Endpoint, Model};
 use netdev::netlink::Netlink;
 
 use super::derive_spec::{parent_spec, spec_in, underlay_spec};
@@ -19,6 +19,20 @@ pub struct Prediction {
     pub io: Result<String, String>,
     /// The problem, if the device's MTU is too small for its networks.
     pub mtu_mismatch: Option<String>,
+}
+
+/// Whether an endpoint is a port of kind `device` in the calling thread's namespace that would get
+/// packet sockets.
+pub(super) fn has_packet_sockets(model: &Model, endpoint: &Endpoint) -> bool {
+    let Some(PortSpec::Host(device @ HostDevice::Existing { netns: None, .. })) =
+        spec_in("", model, endpoint)
+    else {
+        return false;
+    };
+    let link = Netlink::open().and_then(|mut netlink| netlink.link(device.name()));
+    link.ok()
+        .flatten()
+        .is_some_and(|link| io_backend::uses_sockets(&link, &device.matched_frames()))
 }
 
 /// Predicts the I/O backends of the underlay, the parent devices and the ports of kind `device` in

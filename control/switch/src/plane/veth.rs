@@ -53,7 +53,7 @@ impl DeviceKind for VethDevice {
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config.name)?;
         }
-        let backend = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
+        let backend = queues.open_backend(private, &near, FrameMatch::all(self.io))?;
         let result = private_netlink(queues.resources())
             .and_then(|mut private| set_up(&mut netlink, &mut private, &self.config, &near));
         if let Err(error) = result {
@@ -84,7 +84,7 @@ impl DeviceKind for VethDevice {
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
-        Some(FrameMatch::All(self.io))
+        Some(FrameMatch::all(self.io))
     }
 
     fn location(&self) -> Option<DeviceLocation> {

@@ -21,8 +21,8 @@ pub const FIFO: &str = "pfifo";
 /// every packet first.
 const LAST_PRIORITY: u32 = 0xc100;
 
-pub(crate) const FIRST_INGRESS: FilterList =
-    FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
+const FIRST_INGRESS: FilterList = FilterList { hook: TcHandle::MIN_INGRESS, priority: 1 };
+pub(crate) const SECOND_INGRESS: FilterList = FilterList { priority: 2, ..FIRST_INGRESS };
 pub(crate) const LAST_INGRESS: FilterList = FilterList { priority: LAST_PRIORITY, ..FIRST_INGRESS };
 const LAST_EGRESS: FilterList = FilterList { hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
 pub(super) const BRIDGE_BYPASS: FilterList =
@@ -152,7 +152,7 @@ impl Netlink {
 
     /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
     pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
-        self.remove_from(index, handle, &[FIRST_INGRESS, LAST_INGRESS, LAST_EGRESS])
+        self.remove_from(index, handle, &[FIRST_INGRESS, SECOND_INGRESS, LAST_INGRESS, LAST_EGRESS])
     }
 
     /// Removes only the classifiers of [`Netlink::set_last_classifier`].

@@ -9,6 +9,7 @@ use std::thread::{self, JoinHandle};
 
 use dataplane::ids::MacAddr;
 use dataplane::port::tap::device::{disable_offloads, enable_tunnel_offloads, open_as_hypervisor};
+use dataplane::wire::ethernet::TAG_LEN;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::lab::host::{Container, Lab};
@@ -31,7 +32,7 @@ impl Tap {
         Ok(tap)
     }
 
-    fn with_offloads(host: &Container, name: &str, queues: usize) -> Result<Self> {
+    pub(crate) fn with_offloads(host: &Container, name: &str, queues: usize) -> Result<Self> {
         let open = || (0..queues).map(|_| open_as_hypervisor(name, queues > 1)).collect();
         let queues: Result<_, _> = host.netns().run(open)?;
         queues
@@ -71,8 +72,29 @@ pub struct StandIn {
     kernel: Container,
     mac: MacAddr,
     card: Tap,
-    /// The hypervisor's thread, which ends when the pipe is closed.
-    hypervisor: Option<(PipeWriter, JoinHandle<()>)>,
+    hypervisor: Option<Hypervisor>,
+}
+
+/// A thread that copies frames between a guest's card and a host's TAP, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Hypervisor(Option<(PipeWriter, JoinHandle<()>)>);
+
+impl Hypervisor {
+    /// With a `vlan`, frames have its tag on the host's TAP, which is the second of the `ends`.
+    pub(crate) fn start(ends: [Tap; 2], vlan: Option<u16>) -> Result<Self> {
+        let (stop, stopper) = io::pipe().map_err(Error::Thread)?;
+        let thread = thread::Builder::new().spawn(move || relay(&ends, vlan, &stop));
+        Ok(Self(Some((stopper, thread.map_err(Error::Thread)?))))
+    }
+}
+
+impl Drop for Hypervisor {
+    fn drop(&mut self) {
+        if let Some((stopper, thread)) = self.0.take() {
+            drop(stopper);
+            _ = thread.join();
+        }
+    }
 }
 
 impl StandIn {
@@ -88,10 +110,7 @@ impl StandIn {
     pub fn attach(&mut self, host: &Container, queues: usize) -> Result<Tap> {
         self.detach();
         let tap = Tap::with_offloads(host, &format!("hdv-{}", self.name()), queues)?;
-        let (stop, stopper) = io::pipe().map_err(Error::Thread)?;
-        let ends = [self.card.clone(), tap.clone()];
-        let thread = thread::Builder::new().spawn(move || relay(&ends, &stop));
-        self.hypervisor = Some((stopper, thread.map_err(Error::Thread)?));
+        self.hypervisor = Some(Hypervisor::start([self.card.clone(), tap.clone()], None)?);
         Ok(tap)
     }
 
@@ -108,16 +127,13 @@ impl StandIn {
 
     /// Closes the TAP on the host.
     pub fn detach(&mut self) {
-        if let Some((stopper, thread)) = self.hypervisor.take() {
-            drop(stopper);
-            _ = thread.join();
-        }
+        self.hypervisor = None;
     }
 }
 
 /// Copies frames between the guest's card and the host's TAP, until `stop` is closed or a device is
 /// removed.
-fn relay([card, tap]: &[Tap; 2], stop: &PipeReader) {
+fn relay([card, tap]: &[Tap; 2], vlan: Option<u16>, stop: &PipeReader) {
     let mut paths = Vec::from_iter(tap.0.iter().map(|queue| (queue, &card.0[0])));
     paths.push((&card.0[0], &tap.0[tap.0.len() - 1]));
     let mut polled =
@@ -128,10 +144,41 @@ fn relay([card, tap]: &[Tap; 2], stop: &PipeReader) {
         _ = poll(&mut polled, None);
         for ((from, to), fd) in paths.iter().zip(&polled) {
             if fd.revents() == PollFlags::IN
-                && let Ok(length) = rustix::io::read(from, &mut buffer)
+                && let Ok(length) = rustix::io::read(from, &mut buffer[TAG_LEN..])
             {
-                _ = rustix::io::write(to, &buffer[..length]);
+                let frame = &mut buffer[..TAG_LEN + length];
+                let frame = match vlan {
+                    None => Some(&frame[TAG_LEN..]),
+                    Some(vlan) => retag(frame, vlan, std::ptr::eq(*from, &card.0[0])),
+                };
+                frame.inspect(|frame| _ = rustix::io::write(to, frame));
             }
         }
     }
+}
+
+/// Adds or removes a VLAN's tag. `buffer` has room for one in front of the virtio-net header. `None`
+/// for a frame of another VLAN.
+fn retag(buffer: &mut [u8], vlan: u16, adds: bool) -> Option<&[u8]> {
+    const FRONT_LEN: usize = HEADER_LEN + 12;
+    /// `hdr_len` and `csum_start`, which are zero if they are unused.
+    const OFFSET_FIELDS: [usize; 2] = [2, 6];
+    let tag = (0x8100_0000 | u32::from(vlan)).to_be_bytes();
+    let start = if adds { 0 } else { 2 * TAG_LEN };
+    if !adds && buffer.get(TAG_LEN + FRONT_LEN..start + FRONT_LEN)? != tag {
+        return None;
+    }
+    buffer.copy_within(TAG_LEN..TAG_LEN + FRONT_LEN, start);
+    let frame = &mut buffer[start..];
+    if adds {
+        frame[FRONT_LEN..][..TAG_LEN].copy_from_slice(&tag);
+    }
+    for field in OFFSET_FIELDS {
+        let bytes = frame[field..].first_chunk_mut()?;
+        let offset = u16::from_ne_bytes(*bytes);
+        if offset != 0 {
+            *bytes = offset.wrapping_add_signed(if adds { 4 } else { -4 }).to_ne_bytes();
+        }
+    }
+    Some(frame)
 }

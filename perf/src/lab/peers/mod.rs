@@ -7,6 +7,7 @@ pub(crate) mod bridge;
 mod forwarder;
 mod heddle;
 pub(crate) mod host_nat;
+pub(crate) mod lans;
 pub(crate) mod nat;
 pub(crate) mod ovs;
 pub(crate) mod parent;

@@ -25,9 +25,10 @@ struct Parameters {
     group_shift: u64,
     /// The timeout of the phases without [`ESTABLISHED_FLAG`], in seconds.
     short_timeout: u64,
+    protocol: u64,
     key: [u64; 6],
-    /// The TCP state machine: the next phase, indexed by current phase, direction, and the FIN, SYN
-    /// and RST flags.
+    /// The state machine: the next phase, indexed by current phase, direction, and the FIN, SYN and
+    /// RST flags. Zero leaves the packet to a worker.
     transitions: [[[u8; 8]; 2]; 16],
 }
 
@@ -39,19 +40,29 @@ impl Table {
     }
 
     /// The parameters with which the tc programs use this table: its geometry, hash key, and the
-    /// state machine for the protocol of `sample`.
+    /// state machine for the protocol and the timeouts of `sample`.
     pub(crate) fn kernel_parameters(
         &self,
         sample: &Connection,
+        routes_directly: bool,
     ) -> [u64; ServiceTable::CONNTRACK_WORDS] {
         let transition = |phase: usize, is_reply: usize, flags: u8| {
             let state = State(STATE_PHASE.place(phase as u64));
-            let next_state = match state.phase() {
+            let event = Event::of(flags, is_reply == 0);
+            let mut next = match state.phase() {
                 Phase::Filling => state.for_new_entry(0, sample, Tick(0)),
-                _ => state.after_event(Event::of(flags, is_reply == 0), sample, Tick(0)),
+                _ => state.after_event(event, sample, Tick(0)),
             };
-            next_state.phase() as u8
-                | if next_state.is_established() { ESTABLISHED_FLAG } else { 0 }
+            if routes_directly {
+                match [false, true].map(|is_old| event.implied_in(next.phase(), is_old)) {
+                    // The programs do not know an entry's age.
+                    [young, old] if young != old => return 0,
+                    [Some(implied), _] => next = next.after_event(implied, sample, Tick(0)),
+                    _ => {}
+                }
+            }
+            STATE_PHASE.read(next.0).to_le_bytes()[0]
+                | if next.has_idle_timeout(sample) { ESTABLISHED_FLAG } else { 0 }
         };
         let by_flags = |phase, is_reply| {
             [0, 1, 2, 3, 4, 5, 6, 7].map(|flags| transition(phase, is_reply, flags))
@@ -64,6 +75,7 @@ impl Table {
             first_used_word: SharedLines::USAGE_MAP_START as u64 * 8,
             group_shift: self.usage().group_shift().into(),
             short_timeout: timeout_seconds(Phase::Opening, sample).into(),
+            protocol: sample.protocol.into(),
             key: self.key.0,
             transitions: std::array::from_fn(|phase| [by_flags(phase, 0), by_flags(phase, 1)]),
         })
@@ -73,11 +85,11 @@ impl Table {
 #[cfg(all(test, not(loom)))]
 wire::c_header! {
     "conntrack_parameters.h";
-    const PHASE_FILLING = Phase::Filling as u8, ESTABLISHED_FLAG;
+    const PHASE_FILLING = Phase::Filling as u8, PHASE_OPENING = Phase::Opening as u8, ESTABLISHED_FLAG;
     const HEADER_LINES = SharedLines::HEADER_LINES, METERS_PER_LINE = super::meter::METERS_PER_LINE,
-        FIRST_EPHEMERAL_PORT = super::snat::FIRST_EPHEMERAL_PORT;
+        MIN_UNPRIV_PORT = super::insert::MIN_UNPRIV_PORT, FIRST_EPHEMERAL_PORT = super::snat::FIRST_EPHEMERAL_PORT;
     struct conntrack_parameters = Parameters {
         buckets, first_bucket_word, first_lock_word, first_used_word, group_shift, short_timeout,
-        key, transitions,
+        protocol, key, transitions,
     }
 }

@@ -8,7 +8,7 @@
 //! | the conntrack tables | insert and end nothing, and update an entry only in a replay |
 //! | NAT, SNAT, FTP and return paths | [drop it](refuse_new_entry) where they need a new entry |
 //! | ACLs | create no entry, and count no bytes |
-//! | MAC learning | refreshes no address in a forecast |
+//! | MAC learning | changes no entry |
 //! | rate limits | pass it without counting it |
 
 use std::cell::Cell;
@@ -23,8 +23,6 @@ use crate::drops;
 pub(crate) enum Mode {
     /// The synthetic packet changes no conntrack entry.
     Inspect,
-    /// Like `Inspect`, but for predicting a future packet, so the FDB is not refreshed either.
-    Forecast,
     /// The synthetic packet updates the phase and expiry of existing entries, on behalf of packets
     /// that the kernel has forwarded.
     Replay,
@@ -62,11 +60,7 @@ pub(crate) fn is_probing() -> bool {
 /// Whether this thread is processing a synthetic offload packet that must not change conntrack.
 #[inline]
 pub(crate) fn is_inspecting() -> bool {
-    matches!(MODE.get(), Some(Mode::Inspect | Mode::Forecast))
-}
-
-pub(crate) fn is_forecasting() -> bool {
-    MODE.get() == Some(Mode::Forecast)
+    MODE.get() == Some(Mode::Inspect)
 }
 
 /// Records the TCP state of a conntrack entry that the current synthetic packet has matched, and

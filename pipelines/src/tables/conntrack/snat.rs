@@ -26,7 +26,7 @@ pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::M
 /// below the ephemeral range.
 pub(crate) const LOW_SNAT_PORTS: std::ops::Range<u16> = MIN_UNPRIV_PORT..FIRST_EPHEMERAL_PORT;
 
-const FIRST_SHARED_PORT: u16 = 0xf000;
+pub(crate) const FIRST_SHARED_PORT: u16 = 0xf000;
 pub(crate) const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
 
 /// Whether the SNAT address is heddle's own or shared with the host.
@@ -167,7 +167,7 @@ impl Table {
         is_dispensable: IsDispensable<'_>,
         now: Tick,
     ) -> Inserted {
-        let mask = if is_below_ephemeral { FIRST_EPHEMERAL_PORT - 1 } else { u16::MAX };
+        let mask = port_mask(is_below_ephemeral);
         self.insert_with_port_mask(connection, SnatAddress::Own, mask, Some(is_dispensable), now)
     }
 
@@ -225,6 +225,11 @@ impl Table {
             move |(port, attempt)| port | u16::from(is_own_ip && attempt < PORT_ATTEMPTS / 2);
         original_port.into_iter().chain(random_ports.map(prefer_odd))
     }
+}
+
+/// What the candidates for the SNAT port of a service's client are ANDed with.
+pub(crate) const fn port_mask(is_below_ephemeral: bool) -> u16 {
+    if is_below_ephemeral { FIRST_EPHEMERAL_PORT - 1 } else { u16::MAX }
 }
 
 const fn inbound_key(protocol: u8, remote: Socket, translated: Socket) -> Lookup {

@@ -88,6 +88,18 @@ impl Event {
             (_, false) => Self::ServerData,
         }
     }
+
+    /// With direct routing, only the client's segments pass. This is the backend's event that such a
+    /// segment stands for, once it has led to `phase`: a SYN for the SYN-ACK, and a FIN for both. An
+    /// entry that `is_old` counts as answered without a SYN.
+    #[inline(always)]
+    pub(crate) fn implied_in(self, phase: Phase, is_old: bool) -> Option<Self> {
+        match phase {
+            Phase::Opening if self == Self::Syn || is_old => Some(Self::SynAck),
+            Phase::ClientFin => Some(Self::BackendFin),
+            _ => None,
+        }
+    }
 }
 
 /// An extra phase value for UDP and other datagram flows: the last packet was the first reply, so
@@ -196,6 +208,12 @@ impl State {
     /// have expired.
     pub(super) const fn is_established(self) -> bool {
         matches!(self.phase(), Phase::Open | Phase::ClientFin | Phase::BackendFin)
+    }
+
+    /// Whether the entry lives for its connection's idle timeout, and not for a shorter one.
+    pub(super) const fn has_idle_timeout(self, connection: &Connection) -> bool {
+        self.is_established() && STATE_PHASE.read(self.0) != FIRST_REPLY_PHASE
+            || connection.protocol != protocol::TCP && !starts_with_short_timeout(connection)
     }
 
     /// The state while a worker writes the slot's next version.

@@ -71,6 +71,7 @@ mod loom_tests;
 mod tests;
 
 use crate::tables::locks;
+use crate::tables::maglev::mix;
 use crate::tables::usage::UsageMap;
 use bucket::{Slot, Value};
 use counts::Counts;
@@ -148,6 +149,22 @@ impl Key {
     /// The MAC address.
     pub const fn mac(self) -> MacAddr {
         MacAddr::from_u64(self.0)
+    }
+}
+
+/// A Bloom filter of keys, with one bit for each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KeyFilter(pub(crate) u32);
+
+impl KeyFilter {
+    pub(crate) const ALL: Self = Self(u32::MAX);
+
+    pub(crate) const fn of(key: Key) -> Self {
+        Self(1 << (mix(key.0) % u32::BITS as u64))
+    }
+
+    pub(crate) const fn insert(&mut self, key: Key) {
+        self.0 |= Self::of(key).0;
     }
 }
 
@@ -363,6 +380,17 @@ impl Table {
         match self.view().find(key) {
             Some(slot) if slot.value() == seen_value => Learned::Known,
             found => self.learn_slow(found, key, seen_value, limit),
+        }
+    }
+
+    /// Like [`Table::learn`], but only if `key` is on that port already.
+    pub fn refresh(&self, key: Key, entry: Entry, now: Tick) {
+        if let Some(slot) = self.view().find(key)
+            && let value = slot.value()
+            && value.entry() == Some(entry)
+            && value.last_seen().age(now) > 0
+        {
+            slot.compare_swap(value, Value::new(entry, now));
         }
     }
 

@@ -59,6 +59,14 @@ impl ExternalBackend {
     pub const fn in_segment(self, other_segment: Option<SegmentId>) -> Self {
         Self { other_segment, ..self }
     }
+
+    /// Whether the backend is on the service's own LAN, in one subnet with a client.
+    #[inline(always)]
+    pub(crate) fn shares_subnet(&self, client: Address) -> bool {
+        self.other_segment.is_none()
+            && self.subnet.contains(self.address)
+            && self.subnet.contains(client)
+    }
 }
 
 impl Lan {

@@ -37,8 +37,8 @@ impl Traffic {
         [0, 1].map(|index| self.0.iter().map(|stripe| stripe.bytes[index].load(Relaxed)).sum())
     }
 
-    pub(crate) fn add_connection(&self, worker: WorkerId) {
-        self.stripe(worker).connections.fetch_add(1, Relaxed);
+    pub(crate) fn add_connections(&self, worker: WorkerId, count: u64) {
+        self.stripe(worker).connections.fetch_add(count, Relaxed);
     }
 
     #[inline(always)]

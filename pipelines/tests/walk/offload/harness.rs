@@ -9,9 +9,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::prelude::*;
 
-/// The tc program for each of ports 0 and 1. They must differ, because `BPF_PROG_TEST_RUN` reports
+/// The tc program for each port. Those of ports 0 and 1 must differ, because `BPF_PROG_TEST_RUN` reports
 /// the same ifindex for every packet.
-const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
+const HOOKS: [Hook; 3] = [Hook::Veth, Hook::HostLink, Hook::Veth];
 const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
 
 /// The sweeper's clock is this far ahead of the kernel's, so that the offload lease never expires
@@ -25,7 +25,7 @@ pub(super) struct Offloaded {
     pub(super) programs: Programs,
     pub(super) sweeper: Sweeper,
     sweeper_counters: Arc<Balancing>,
-    hooks: [Hook; 2],
+    hooks: [Hook; 3],
 }
 
 impl Offloaded {
@@ -130,10 +130,29 @@ impl Offloaded {
     }
 
     /// Like [`Offloaded::with_services`], with a choice of the tables that the tc programs get.
-    pub(super) fn with_tables(
+    pub(super) fn with_tables(bench: Bench, capacity: usize, needed: [bool; 2]) -> Self {
+        let mut offloaded = Self::tracking(bench, capacity, needed, false);
+        offloaded.hooks[1] = Hook::Veth;
+        offloaded.change_device(|device| device.id = DeviceId::private(2));
+        offloaded
+    }
+
+    /// Like [`Offloaded::with_services`], for a switch whose ports 0 to 2 are cards. All three send
+    /// through the tc programs.
+    pub(super) fn with_lan_ports(bench: Bench, capacity: usize) -> Self {
+        let mut offloaded = Self::tracking(bench, capacity, [true, false], true);
+        offloaded.hooks = [Hook::Device; 3];
+        offloaded.change_devices(|devices| {
+            (1..).zip(devices).for_each(|(index, it)| it.id = DeviceId::parent(index).unwrap());
+        });
+        offloaded
+    }
+
+    fn tracking(
         bench: Bench,
         capacity: usize,
         [has_nat, has_acl]: [bool; 2],
+        has_lans: bool,
     ) -> Self {
         netns::isolated(Netns::current).unwrap().unwrap().enter().unwrap();
         Netlink::open().unwrap().add_veth("near", "far", 1, None).unwrap();
@@ -141,11 +160,9 @@ impl Offloaded {
         let tables = [67, 257].map(|seed| shareable_table(capacity, seed));
         let nat = tables[0].file().filter(|_| has_nat);
         let acl = tables[1].files_with_meters().filter(|_| has_acl);
-        let services = offloaded.programs.start_tracking_in(nat, acl).unwrap();
+        let services = offloaded.programs.start_tracking_in(nat, acl, has_lans).unwrap();
         offloaded.set_conntrack(tables);
         offloaded.sweeper.set_service_table(services);
-        offloaded.hooks[1] = Hook::Veth;
-        offloaded.change_device(|device| device.id = DeviceId::private(2));
         offloaded
     }
 
@@ -185,9 +202,13 @@ impl Offloaded {
     }
 
     fn change_device(&mut self, change: impl FnOnce(&mut Device)) {
+        self.change_devices(|devices| change(&mut devices[1]));
+    }
+
+    fn change_devices(&mut self, change: impl FnOnce(&mut [Device])) {
         self.sweeper.replay(&Scope::ALL, &self.bench.tables(), self.bench.now());
         let mut rows = self.sweeper.devices().rows().to_vec();
-        change(&mut rows[1]);
+        change(&mut rows);
         let validates_checksums = self.programs.validates_checksums();
         let devices = Arc::new(Devices::new(rows).with_checksum_validation(validates_checksums));
         self.bench.switch().installer().as_mut().unwrap().set_devices(Arc::clone(&devices));

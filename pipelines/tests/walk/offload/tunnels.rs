@@ -1,6 +1,8 @@
 //! Offloaded flows to and from peers. `BPF_PROG_TEST_RUN` cannot supply tunnel metadata, so flows
 //! from peers are checked by reading the flow table.
 
+use pipelines::tables::SegmentFlags;
+
 use super::harness::Offloaded;
 use crate::prelude::*;
 
@@ -64,6 +66,24 @@ fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     offloaded.bench.switch().disable_cache();
     assert!(!offloaded.send(0, &frame([0, 70], 0)));
     assert_eq!((offloaded.bench.switch().fast_path_packets(), offloaded.flows()), (0, 1));
+}
+
+#[test]
+fn flows_follow_an_address_that_moves_between_peers_with_its_first_frame() {
+    netdev::require_root!();
+    let mut offloaded = Offloaded::new(Bench::with(overlay_over_v4).and(|tables| {
+        let network = tables.segment_mut(SECURED);
+        (network.guarded, network.flags) = (false, SegmentFlags::LEARNS_FROM_PEERS);
+        TUNNELS.iter().for_each(|tunnel| tables.port_mut(tunnel.0).mac_limit = MAC_LIMIT);
+    }));
+    for peer in [PEERS[0], PEERS[1], PEERS[0]] {
+        offloaded.bench.receive(&vxlan_from(peer, &frame([99, 0], 0)));
+        assert!(!offloaded.send(0, &frame([0, 99], 0)) && offloaded.send(0, &frame([0, 99], 0)));
+        let flows = offloaded.live_flows();
+        let tunnels =
+            flows.iter().filter_map(|flow| flow.matched.tunnel().or(flow.result.tunnel()));
+        assert_eq!(Vec::from_iter(tunnels.map(|(address, _)| address)), [ip(peer); 2]);
+    }
 }
 
 /// Creates an overlay switch with offloaded flows from local endpoint 0 to remote endpoint 70 and

@@ -43,9 +43,53 @@ test_cases! {
     direct_routing_on_a_lan_port: assert_balances(Attachment::LanPort, Mode::Direct),
     masquerading_on_a_named_bridge: assert_balances(Attachment::NamedBridge, Mode::Masquerade),
     gateway_on_a_named_bridge: assert_balances(Attachment::NamedBridge, Mode::Gateway),
+    kernel_masquerades_on_a_parent: assert_kernel_opens_connections(Attachment::Parent, Mode::Masquerade),
+    kernel_translates_on_a_lan_port: assert_kernel_opens_connections(Attachment::LanPort, Mode::Gateway),
+    kernel_routes_directly_on_a_parent: assert_kernel_opens_connections(Attachment::Parent, Mode::Direct),
     far_machine_and_container_on_a_parent: assert_mixes_backends(Attachment::Parent),
     far_machine_and_container_on_a_lan_port: assert_mixes_backends(Attachment::LanPort),
     far_machine_and_container_on_a_named_bridge: assert_mixes_backends(Attachment::NamedBridge),
+}
+
+/// Service flows take over new TCP connections and UDP exchanges, which then outlast an upgrade and,
+/// on a parent, a crash.
+fn assert_kernel_opens_connections(attachment: Attachment, mode: Mode) {
+    const EXCHANGES: u64 = 100;
+    let (testbed, lan) = lan();
+    mode.prepare(&lan, GATEWAY);
+    let mut balancer =
+        attachment.start(&testbed, &lan, &service(machine_addresses([0, 1]), mode.keys()));
+    // The card completes the checksums, so that their receivers verify them.
+    balancer.host.exec("ethtool -K eth0 tx off");
+    balancer.wait_for_ready(4);
+    let own = Site::Lan.addresses(GATEWAY);
+    let near = if mode == Mode::Direct { Site::Lan.addresses(50) } else { own };
+    let far = if mode == Mode::Masquerade { own } else { Site::FarClient.addresses(7) };
+    (0..4096).for_each(|_| _ = exchange_datagram(&lan.far, vips()[0], 67));
+    let mut streams = Vec::new();
+    for vip in vips() {
+        for (client, source) in [(&lan.near, near), (&lan.far, far)] {
+            wait_until(&format!("{} needs no worker for {vip}", client.name()), || {
+                let before = balancer.client.column_sum("workers", "packets");
+                let exchange =
+                    |_| [tcp_banner(client, (vip, TCP_PORT)), udp_banner(client, (vip, UDP_PORT))];
+                let seen = BTreeSet::from_iter((0..EXCHANGES).flat_map(exchange));
+                assert_eq!(seen, greetings(&[0, 1], source, vip));
+                // A worker opens a connection whose SNAT port is taken.
+                balancer.client.column_sum("workers", "packets") - before < EXCHANGES
+            });
+            streams.push(open(client, (vip, TCP_PORT)));
+        }
+    }
+    streams.iter().for_each(|stream| send_verified(stream, stream, 100_003));
+    if attachment == Attachment::Parent {
+        balancer.kill();
+        assert_connected(&mut streams);
+        balancer.launch(&testbed);
+        balancer.wait_for_ready(4);
+    }
+    balancer.upgrade(&testbed);
+    assert_connected(&mut streams);
 }
 
 /// TCP, UDP, fragments and the ICMP errors of both ends pass, for clients on the LAN and behind its

@@ -137,7 +137,7 @@ fn restore_sockets(
                 files.filter_map(|files| restore_udp_queue(request, tunnels, files, false)),
             );
         }
-        FrameMatch::All(_) => {}
+        FrameMatch::All { .. } => {}
     }
     is_complete &=
         workers.iter().all(|worker| worker.files.is_empty() && worker.parameters.is_empty());

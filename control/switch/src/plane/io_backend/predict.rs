@@ -27,6 +27,12 @@ pub(in crate::plane) fn predict(
     describe_backend(link, links, frame_match).map_err(|error| format!("{error}{advice}"))
 }
 
+/// Whether a device would get sockets. A card counts as having zero-copy if the kernel does not tell.
+pub(in crate::plane) fn uses_sockets(link: &Link, frame_match: &FrameMatch<'_>) -> bool {
+    let has_zero_copy = || Ok(netdev::zero_copy(link.index)?.unwrap_or(true));
+    matches!(choose(frame_match, link, has_zero_copy), Ok((BackendKind::Sockets, _)))
+}
+
 fn describe_backend(
     link: &Link,
     links: &[Link],

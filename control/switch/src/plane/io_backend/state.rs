@@ -90,9 +90,9 @@ pub enum BackendReason {
     /// redirect.
     #[display(" (auto: its networks allow any MAC address, or have too many)")]
     AnyMac,
-    /// The parent device has flow offload, whose tc program would not see the frames that AF_XDP
+    /// The device has flow offload, whose tc program would not see the frames that AF_XDP
     /// redirects.
-    #[display(" (auto: the flows of its veths are offloaded)")]
+    #[display(" (auto: the flows of its veths and TAPs are offloaded)")]
     Offload,
 }
 

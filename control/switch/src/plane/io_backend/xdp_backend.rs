@@ -109,7 +109,7 @@ pub(super) fn usable_stack(
     let stack = DeviceStack::resolve(link, links)?;
     // Refuse to match all frames on lower devices, because that would also redirect LACP and the
     // frames of other VLANs.
-    if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All(_)) {
+    if stack.uses_lower_devices && matches!(frame_match, FrameMatch::All { .. }) {
         return Err(IoBackendError::Stacked(link.name.clone()));
     }
     stack.devices.iter().try_for_each(check_offloads).map(|()| stack)

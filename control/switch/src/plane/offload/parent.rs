@@ -1,10 +1,10 @@
-//! Attaches flow offload's tc programs to parent devices. These devices belong to the host, so
-//! heddle records its changes in marker files next to the BPF pins, which lets a later process undo
+//! Attaches flow offload's tc programs to parents and to ports of kind `device`. These devices
+//! belong to the host, so heddle records its changes in marker files next to the BPF pins, which lets a later process undo
 //! them.
 
 use std::fs;
 
-use dataplane::flows::DeviceId;
+use dataplane::flows::{DeviceId, Hook};
 use dataplane::ids::PortId;
 use dataplane::port::af_packet::socket::{Frames, replace_filter};
 use netdev::netlink::{Link, Netlink};
@@ -16,14 +16,15 @@ use crate::plane::OffloadPrograms;
 /// membership would end with the process, and the NIC would then drop the frames of offloaded
 /// flows.
 const PROMISCUOUS_MARKER: &str = "promiscuous";
-/// The marker file of a device to which the tc program for parents is attached.
+/// The marker file of a device to which a tc program is attached.
 const PARENT_MARKER: &str = "parent";
 
-/// Attaches the tc program to a parent, and the filter to its sockets.
-pub(super) fn attach_parent(
+/// Attaches the tc program to a device, and the filter to its sockets.
+pub(super) fn attach(
     context: &OffloadContext<'_>,
     port: PortId,
     link: &Link,
+    hook: Hook,
 ) -> Result<Option<DeviceId>, AttachError> {
     let Some(device) = DeviceId::parent(link.index).filter(|_| link.is_ethernet) else {
         return Ok(None);
@@ -33,15 +34,18 @@ pub(super) fn attach_parent(
     let mut netlink = Netlink::open()?;
     let marker_dir = offload.record_dir().join(link.index.to_string());
     fs::create_dir_all(marker_dir.join(PARENT_MARKER))?;
-    programs.attach_parent(&mut netlink, link.index, offload.tc_handle())?;
-    if !netlink.is_promiscuous(link.index)? {
+    programs.attach_first(&mut netlink, link.index, hook, offload.tc_handle())?;
+    let (frames, filter) = match hook {
+        Hook::Parent => (Frames::ForOthers, programs.parent_filter()?),
+        _ => (Frames::All, programs.device_filter()?),
+    };
+    if hook == Hook::Parent && !netlink.is_promiscuous(link.index)? {
         fs::create_dir_all(marker_dir.join(PROMISCUOUS_MARKER))?;
         netlink.set_promiscuous(link.index, true)?;
     }
     for worker in &context.workers.handles {
         for socket in worker.ask(move |worker| worker.engine().descriptors(port))?? {
-            replace_filter(socket, Frames::ForOthers, programs.parent_filter()?)
-                .map_err(std::io::Error::from)?;
+            replace_filter(socket, frames, filter).map_err(std::io::Error::from)?;
         }
     }
     Ok(Some(device))

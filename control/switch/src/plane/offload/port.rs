@@ -6,9 +6,11 @@ use std::sync::Arc;
 use config::{OUTSIDE, Outside};
 use dataplane::counters::PortCounters;
 use dataplane::flows::{DeviceId, Hook};
+use dataplane::ids::PortId;
 use dataplane::port::tap::device as tap_device;
 use netdev::netlink::Netlink;
 use pipelines::offload;
+use pipelines::tables::{Role, Tables};
 
 use super::{AttachError, DEVICE_GONE, OffloadContext, attach_to_veth, parent, vxlan};
 use crate::plane::host_device::HostDevice;
@@ -42,16 +44,35 @@ impl PortOffload {
 
 pub(super) fn tc_hook(port: &Port) -> Option<Hook> {
     let has_packet_sockets = matches!(port.backend(), Some(IoBackend::Packet(_)));
-    let is_host_link = || port.name() == OUTSIDE || Outside::is_host_port(port.name());
+    let is_host_link =
+        || port.name() == OUTSIDE || Outside::is_host_port(port.name()) || is_of_kind_host(port);
     match &port.spec {
         PortSpec::Veth(_) | PortSpec::Engine(_) if has_packet_sockets => Some(Hook::Veth),
-        PortSpec::Host(HostDevice::Parent { .. }) | PortSpec::Guest(_) if has_packet_sockets => {
-            Some(Hook::Parent)
+        PortSpec::Host(HostDevice::Parent { .. }) if has_packet_sockets => Some(Hook::Parent),
+        PortSpec::Host(HostDevice::Existing { netns: None, .. }) | PortSpec::Guest(_)
+            if has_packet_sockets =>
+        {
+            Some(Hook::Device)
         }
         _ if port.has_kernel_vxlan() => Some(Hook::Tunnel),
         _ if matches!(port.device, Device::Tap { .. }) && is_host_link() => Some(Hook::HostLink),
         _ => None,
     }
+}
+
+/// Whether a program would only slow a port down: it is the one end of an encrypted link on this
+/// host, or is alone in its network.
+pub(super) fn has_no_flows(port: &Port, tables: &Tables) -> bool {
+    let is_link_end = is_of_kind_host(port) || port.spec.host_device().is_some();
+    let Role::Endpoint(segment) = tables.port(port.id()).role else { return false };
+    let is_other_end = |id: &PortId| *id != port.id() && !tables.port(*id).role.encrypts(segment);
+    is_link_end
+        && tables.lan(segment).is_none()
+        && tables.segment(segment).is_none_or(|row| !row.members.iter().any(is_other_end))
+}
+
+fn is_of_kind_host(port: &Port) -> bool {
+    matches!(port.owner(), PortOwner::Endpoint(endpoint) if endpoint.spec.is_host())
 }
 
 /// Whether the port is an underlay that can use a kernel VXLAN device: it uses UDP sockets, or
@@ -88,13 +109,15 @@ pub(super) fn attach(
     Some(offload::Device { port: id, generation, id: device, is_open, counters })
 }
 
-/// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or it is a
-/// parent whose MTU is too small.
+/// Whether the port's flows must not be offloaded: it is rate-limited or mirrored, or its device has
+/// too small an MTU. The tables have the MTU of a LAN port's device.
 fn needs_workers(port: &Port) -> bool {
     port.mirror.is_some()
         || match port.owner() {
             PortOwner::Endpoint(endpoint) => {
-                endpoint.spec.limits.egress.is_some() || endpoint.spec.limits.ingress.is_some()
+                endpoint.spec.limits.egress.is_some()
+                    || endpoint.spec.limits.ingress.is_some()
+                    || port.mtu_mismatch.is_some() && !endpoint.spec.lan
             }
             PortOwner::Uplink(_) => port.mtu_mismatch.is_some(),
             PortOwner::Underlay(_) => false,
@@ -119,11 +142,11 @@ fn attach_program(
     }
     match &port.device {
         Device::Socket { link, .. } if port.spec.is_guest() => {
-            programs.attach_guest(&mut Netlink::open()?, link.index)?;
+            programs.attach_first(&mut Netlink::open()?, link.index, hook, 1)?;
             Ok(DeviceId::parent(link.index))
         }
-        Device::Socket { link, .. } if hook == Hook::Parent => {
-            parent::attach_parent(context, port.id(), link)
+        Device::Socket { link, .. } if hook != Hook::Veth => {
+            parent::attach(context, port.id(), link, hook)
         }
         Device::Socket { link, .. } => {
             attach_to_veth(resources, programs, link)?;

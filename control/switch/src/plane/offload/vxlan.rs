@@ -18,9 +18,9 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 
 use super::{AttachError, DEVICE_GONE};
-use crate::plane::PortResources;
 use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
+use crate::plane::{PortResources, predict};
 
 const MISS_TAP_NAME: &str = "vxlan-misses";
 /// The length of the slow-path TAP's queues, in packets. It roughly matches what an underlay's UDP
@@ -38,12 +38,14 @@ pub(super) fn needs_device(model: &Model) -> bool {
             model.networks.get(&endpoint.spec.network).is_some_and(|network| is_cleartext(network))
         })
     };
+    let has_sockets = |endpoint| predict::has_packet_sockets(model, endpoint);
     let only_relays = || {
         endpoints().next().is_none()
             && model.networks.values().any(|network| network.publishes && is_cleartext(network))
     };
     model.underlay.as_ref().is_some_and(|underlay| !underlay.spec.direct_return)
-        && (endpoints().any(|endpoint| can_offload(model, endpoint)) || only_relays())
+        && (endpoints().any(|endpoint| can_offload(model, endpoint) || has_sockets(endpoint))
+            || only_relays())
 }
 
 /// Whether the heddle instance with this `host.netns` has a VXLAN device on a UDP port, whether or

@@ -9,7 +9,6 @@ use super::device_check::DeviceCheck;
 use super::queues::hold_previous_program;
 use super::{Device, Port, PortOwner, PortQueues, RETRY_INTERVAL, UnderlayPort};
 use crate::plane::device::DeviceError;
-use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenRequest};
 use crate::plane::offload::vxlan;
 use crate::plane::port_error::PortError;
@@ -338,17 +337,16 @@ impl Port {
     }
 }
 
-/// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a parent has got its first
-/// veth endpoint, or an underlay that passes VXLAN to the kernel now needs direct server return.
+/// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a card has got its first
+/// veth or TAP to exchange frames with, or an underlay that passes VXLAN to the kernel now needs direct server return.
 fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
-    let has_veths = |spec: &PortSpec| {
-        matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))
-    };
+    let prefers_offload =
+        |spec: &PortSpec| spec.frame_match().is_some_and(|frames| frames.prefers_offload());
     let is_auto_xdp =
         |backend: &&IoBackend| backend.is_xdp() && *backend.reason() == BackendReason::Hardware;
     let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
     port.backend().filter(is_auto_xdp).is_some_and(|backend| {
-        has_veths(&port.spec) && !has_veths(old_spec)
+        prefers_offload(&port.spec) && !prefers_offload(old_spec)
             || backend.has_kernel_vxlan() && has_direct_return
     })
 }

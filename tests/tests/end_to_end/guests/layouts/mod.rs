@@ -120,6 +120,7 @@ fn compare(seed: u64) {
         assert_eq!(heddle.observe(&layout, &expected), expected);
         unicast::compare([kernel.world, heddle.world], &layout, &expected, edit, random);
     }
+    assert!(heddle.has_offloaded());
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Compares who receives each unicast frame. Roaming MAC addresses appear behind the machines that
-//! may have several, send one frame, and move on. So most ports have never heard from them.
+//! may have several, send to one machine, and move on. So most ports have never heard from them. Each
+//! frame is a datagram that is sent twice, so that an address has offloaded flows when it moves.
 
 use tests::raw::test_frame;
 
@@ -46,10 +47,15 @@ pub(super) fn compare(
     let frames = generate(layout, round, random);
     for (index, frame) in frames.iter().enumerate() {
         let expected = kernel.receivers(*frame);
-        // A parent's filters and the workers tell each other of addresses once a second. Repeating
-        // a frame teaches neither world anything new.
         let description = format!("the receivers of the last of {:?}", &frames[..=index]);
-        wait_for_eq(&description, &expected, || heddle.receivers(*frame));
+        if layout.host_on_card().is_some() {
+            // A parent's filters and the workers tell each other of addresses once a second.
+            // Repeating a frame teaches neither world anything new.
+            wait_for_eq(&description, &expected, || heddle.receivers(*frame));
+        }
+        for _ in 0..2 {
+            assert_eq!(heddle.receivers(*frame), expected, "{description}");
+        }
     }
 }
 
@@ -103,12 +109,17 @@ impl<'a> Sockets<'a> {
     /// Sends a frame, and returns the index of its receiver for each copy.
     fn receivers(&mut self, unicast: Unicast) -> Vec<usize> {
         let Unicast { sender, source, destination } = unicast;
+        // No machine has the last two addresses.
+        let is_own = matches!(source, Address::Own(_));
+        let [from, to] =
+            [if is_own { self.layout.nodes[sender].number } else { 250 }, 251].map(address);
         let [source, destination] = [source, destination].map(|address| match address {
             Address::Own(index) => self.macs[index],
             Address::Roaming(mac) => mac,
         });
         self.frames_sent += 1;
-        let frame = test_frame([destination.0, source.0], self.frames_sent, &[]);
+        let frame =
+            udp_frame((source, from), (destination, to), [9, 9], &self.frames_sent.to_be_bytes());
         // A broadcast follows the frame on each path, and so shows when no more copies can come.
         let marker = test_frame([BROADCAST, self.macs[sender].0], !self.frames_sent, &[]);
         self.sockets[sender].send(&frame, Offload::PLAIN);

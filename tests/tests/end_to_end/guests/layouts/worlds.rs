@@ -105,6 +105,11 @@ impl<'a> Heddle<'a> {
         world
     }
 
+    /// Whether the kernel has forwarded a packet of one of the present flows.
+    pub(super) fn has_offloaded(&self) -> bool {
+        self.hosts.on(0).column_sum("flows", "packets") > 0
+    }
+
     /// Connects the nodes of one role to their VLANs on a TAP of the host.
     fn connect_vlans(&self, layout: &Layout, role: Role, tap: &str) -> Option<Tagger> {
         let nodes = layout.nodes.iter().enumerate();
