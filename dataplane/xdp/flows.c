@@ -11,9 +11,9 @@
  * A guest's TAP and a port of kind `device` have the flags of a parent. heddle takes all their frames, so their
  * programs are heddle_vm_match and heddle_vm.
  *
- * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
- * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for a
- * peer carry their flow's slot number instead.
+ * No redirect crosses between heddle's namespace and the host's except by a veth, so such packets take the transit
+ * veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for a peer carry their
+ * flow's slot number instead.
  *
  * Flows outlive the daemon. Once its lease has expired they admit no SYN, and those of one connection end when they are
  * idle.
@@ -430,7 +430,12 @@ SEC("classifier") int heddle_host(struct __sk_buff *skb)
     const struct decision *decision = &flow_at(flows, slot)->decision;
     if (edit(skb, decision, &(struct patch){}))
         return TC_ACT_SHOT;
-    skb->mark = decision->result.vni ? slot_mark(flows, slot) : decision->result.device;
+    u32 target = decision->result.device;
+    if (target & DEVICE_ON_HOST) {
+        skb->mark = 0;
+        return to_host_device(skb, target);
+    }
+    skb->mark = decision->result.vni ? slot_mark(flows, slot) : target;
     return bpf_redirect(flows->transit_outer, BPF_F_INGRESS);
 }
 
