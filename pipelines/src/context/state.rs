@@ -16,6 +16,7 @@ use crate::observe::observers::Observers;
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::{self, Found, Hint, Inserted, Lookup, Reads};
+use crate::tables::dns_responses::DnsResponses;
 use crate::tables::duplicates::{DuplicateEvent, DuplicateLog};
 use crate::tables::fdb;
 use crate::tables::fragments::Fragments;
@@ -32,6 +33,8 @@ pub struct WorkerState {
     pub connections: Arc<conntrack::Table>,
     /// The conntrack table of flows that ACLs have allowed, shared by all workers.
     pub flows: Arc<conntrack::Table>,
+    /// The DNS responses that may be repeated, shared by all workers.
+    pub dns_responses: Arc<DnsResponses>,
     /// The load-balancing and conntrack counters.
     pub balancing: Arc<Balancing>,
     /// The NAT translations of fragmented packets.
@@ -67,6 +70,9 @@ pub struct WorkerState {
     pub flow_reads: Cell<Reads>,
     /// The MAC addresses that this worker has moved, and whose offloaded flows it has yet to revoke.
     pub moved_macs: fdb::KeyFilter,
+    /// Set when a stage replaces the payload of the current packet, which the flow cache cannot
+    /// repeat.
+    pub has_new_payload: bool,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
 }
@@ -121,6 +127,7 @@ impl WorkerState {
             fdb,
             connections,
             flows,
+            dns_responses: Arc::default(),
             balancing,
             fragments: Fragments::default(),
             translated: None,
@@ -137,6 +144,7 @@ impl WorkerState {
             moved_macs: fdb::KeyFilter::default(),
             connection_reads: Cell::default(),
             flow_reads: Cell::default(),
+            has_new_payload: false,
             watch: None,
         }
     }

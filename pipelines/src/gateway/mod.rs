@@ -1,6 +1,8 @@
-//! The gateway of a network. It answers ARP, neighbour discovery and echo requests in place, passes
-//! other packets for its addresses to the [`host`] or to heddle's host stack, and routes the rest.
+//! The gateway of a network. It answers ARP, neighbour discovery, echo requests and repeated DNS
+//! queries in place, passes other packets for its addresses to the [`host`] or to heddle's host
+//! stack, and routes the rest.
 
+mod dns;
 pub mod host;
 pub(crate) mod host_port;
 mod lan_routing;
@@ -15,7 +17,7 @@ use dataplane::offload::Checksum;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::layers::Layers;
-use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol, udp};
+use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol};
 use zerocopy::FromBytes;
 use zerocopy::network_endian::U16;
 
@@ -126,7 +128,7 @@ fn receive<T: Trace>(
         if is_for_vip && tables.is_incomplete(from.segment) {
             return Break(Verdict::Drop(drops::AWAITING_RECORDS));
         }
-        return Break(punt(state, from, packet));
+        return Break(punt::<T>(state, from, packet));
     }
     if !is_ip {
         return Break(Verdict::Drop(drops::NO_ROUTE));
@@ -155,12 +157,12 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
 }
 
 /// Punts the packet to heddle's host stack, subject to the rate limits of the network and the
-/// sender.
-fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
+/// sender. A repeated DNS query counts against the same limits, and is answered in place.
+fn punt<T: Trace>(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
     let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;
     let sender = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
-    let is_query = is_dns_query(packet);
+    let is_query = dns::is_query(packet);
     let is_light = sender.is_some_and(|sender| sender.load.count(is_query, state.now));
     let is_admitted = if is_query {
         sender.is_none_or(|sender| sender.load.admits_query(state.now))
@@ -169,13 +171,14 @@ fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
         sender.is_none_or(|sender| sender.admits(state.now))
             && other_limit.admits_sender(is_light, state.now)
     };
-    if is_admitted { Verdict::Punt(host.port) } else { Verdict::Drop(drops::PUNT_LIMIT) }
-}
-
-/// Whether a packet is UDP for the DNS port (RFC 1035, 4.2.1).
-fn is_dns_query(packet: &Packet) -> bool {
-    packet.layers.protocol == protocol::UDP
-        && layer4::<udp::Header>(packet).is_some_and(|(udp, _)| udp.destination_port == 53)
+    if !is_admitted {
+        return Verdict::Drop(drops::PUNT_LIMIT);
+    }
+    if is_query && dns::repeat_response(state, from, packet).is_some() {
+        state.trace::<T>(|| TraceEvent::Answered(packet.layers.kind));
+        return Verdict::Reply(Egress { port: from.id, segment: from.segment });
+    }
+    Verdict::Punt(host.port)
 }
 
 /// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any

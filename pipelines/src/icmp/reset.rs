@@ -3,7 +3,7 @@
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::{ipv4, ipv6, protocol, tcp};
-use zerocopy::FromBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::icmp::error::finish_reply;
 use crate::packet::headers::{HOP_LIMIT, header_mut};
@@ -13,25 +13,31 @@ use crate::packet::rewrite::Headers;
 /// itself a RST or is malformed.
 pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
     let reset = reset_header(packet.data(), headers)?;
-    let l3 = packet.layers.l3;
-    // The RST is built in place, since the original headers are at least as long as its own.
-    let (length, pseudo) = match headers.kind {
-        Kind::Ipv4 => reverse_ipv4(header_mut(packet, l3)?),
-        _ => reverse_ipv6(header_mut(packet, l3)?),
-    };
-    let ip = usize::from(l3);
-    let l4 = usize::from(l3) + length;
-    if !packet.set_len(l4 + tcp::HEADER_LEN) {
-        return None;
-    }
-    if headers.kind == Kind::Ipv4 {
-        ipv4::fill_checksum(packet.data_mut().get_mut(ip..l4)?);
-    }
+    let (length, pseudo) = reverse_ip(packet, protocol::TCP, TCP_HEADER_LEN)?;
+    let l4 = usize::from(packet.layers.l3) + length;
     let header: &mut tcp::Header = header_mut(packet, u8::try_from(l4).ok()?)?;
     *header = reset;
     let sum = pseudo.combine(Sum::of(packet.data().get(l4..)?)).checksum();
     header_mut::<tcp::Header>(packet, u8::try_from(l4).ok()?)?.checksum = sum;
     finish_reply(packet, length, protocol::TCP)
+}
+
+/// Turns a packet's IP header into that of a reply with `l4_len` bytes of `protocol`, and resizes
+/// the packet. Returns the header length and the pseudo-header sum; `None`, without a change, if
+/// the reply does not fit.
+pub(crate) fn reverse_ip(packet: &mut Packet, protocol: u8, l4_len: u16) -> Option<(usize, Sum)> {
+    let l3 = packet.layers.l3;
+    let is_ipv4 = packet.layers.kind == Kind::Ipv4;
+    let header_len = if is_ipv4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+    if !packet.set_len(usize::from(l3) + header_len + usize::from(l4_len)) {
+        return None;
+    }
+    let pseudo_sum = if is_ipv4 {
+        reverse_ipv4(header_mut(packet, l3)?, protocol, l4_len)
+    } else {
+        reverse_ipv6(header_mut(packet, l3)?, protocol, l4_len)
+    };
+    Some((header_len, pseudo_sum))
 }
 
 /// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment
@@ -77,42 +83,37 @@ fn ip_packet_end(frame: &[u8], headers: &Headers) -> Option<usize> {
     Some(headers.l3 + length)
 }
 
-/// Turns a segment's IPv4 header into that of its RST reply, except for the checksum. Returns the
-/// header length and pseudo-header sum.
-fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
+fn reverse_ipv4(ip: &mut ipv4::Header, protocol: u8, l4_len: u16) -> Sum {
     let source = ip.destination_address;
     let destination = ip.source_address;
     *ip = ipv4::Header {
         version_ihl: 0x45,
         type_of_service: 0,
-        total_length: (IPV4_HEADER_LEN + TCP_HEADER_LEN).into(),
+        total_length: (IPV4_HEADER_LEN + l4_len).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: HOP_LIMIT,
-        protocol: protocol::TCP,
+        protocol,
         header_checksum: 0.into(),
         source_address: source,
         destination_address: destination,
     };
-    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, TCP_HEADER_LEN))
+    ipv4::fill_checksum(ip.as_mut_bytes());
+    checksum::pseudo_v4(source, destination, protocol, l4_len)
 }
 
-/// Turns a segment's IPv6 header into that of its RST reply. Returns the header length and
-/// pseudo-header sum.
-fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
+fn reverse_ipv6(ip: &mut ipv6::Header, protocol: u8, l4_len: u16) -> Sum {
     let source = ip.destination_address;
     let destination = ip.source_address;
     *ip = ipv6::Header {
         version_class_flow: (6 << 28).into(),
-        payload_length: TCP_HEADER_LEN.into(),
-        next_header: protocol::TCP,
+        payload_length: l4_len.into(),
+        next_header: protocol,
         hop_limit: HOP_LIMIT,
         source_address: source,
         destination_address: destination,
     };
-    let pseudo_sum =
-        checksum::pseudo_v6(&source, &destination, protocol::TCP, TCP_HEADER_LEN.into());
-    (ipv6::HEADER_LEN, pseudo_sum)
+    checksum::pseudo_v6(&source, &destination, protocol, l4_len.into())
 }
 
 const IPV4_HEADER_LEN: u16 = 20;

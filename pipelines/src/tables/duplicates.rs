@@ -10,18 +10,17 @@
 //! |---|---|---|
 //! | every word of a slot | the log's worker | control |
 //!
-//! Each slot is a seqlock: the writer makes the sequence word odd, stores the other words, and
-//! makes it even again; the reader accepts what it read between two loads of the same even value.
+//! Each slot is a seqlock.
 
 use std::net::IpAddr;
 
 use crossbeam_queue::ArrayQueue;
 use dataplane::counters::Counter;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use dataplane::sync::{AtomicU64, Ordering, fence};
 use dataplane::time::Tick;
 
 use crate::tables::fdb::Key;
+use crate::tables::seqlock::Seqlock;
 
 /// A MAC address that was seen on a port where it does not belong, or has moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,16 +77,10 @@ pub struct DuplicateLog {
     missed_events: Counter,
 }
 
-/// The storage of one event, as five words: the seqlock's sequence number, the MAC key, the ports
-/// and outcome, the count, and the times.
+/// The storage of one event, as four words: the MAC key, the ports and outcome, the count, and the
+/// times.
 #[derive(Debug, Default)]
-struct Slot([AtomicU64; 5]);
-
-const SEQUENCE_WORD: usize = 0;
-const KEY_WORD: usize = 1;
-const PORTS_WORD: usize = 2;
-const COUNT_WORD: usize = 3;
-const TIMES_WORD: usize = 4;
+struct Slot(Seqlock<4>);
 
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 const BUCKETS: usize = if cfg!(loom) { 1 } else { 64 };
@@ -112,9 +105,10 @@ impl DuplicateLog {
     #[cold]
     pub fn record(&self, event: DuplicateEvent, now: Tick) {
         let bucket = self.bucket_of(&event);
-        let matches_event = |slot: &&Slot| slot.read().is_some_and(|record| record.matches(&event));
-        if let Some(slot) = bucket.iter().find(matches_event) {
-            return slot.write(&event, slot.load_word(COUNT_WORD) + 1, now);
+        for slot in bucket {
+            if let Some(record) = slot.read().filter(|record| record.matches(&event)) {
+                return slot.write(&event, record.count + 1, now);
+            }
         }
         let is_stale = |slot: &&Slot| {
             slot.read().is_none_or(|record| record.last.age(now) >= RETENTION_SECONDS)
@@ -161,10 +155,6 @@ impl DuplicateRecord {
 }
 
 impl Slot {
-    fn load_word(&self, index: usize) -> u64 {
-        self.0[index].load(Ordering::Relaxed)
-    }
-
     fn write(&self, event: &DuplicateEvent, count: u64, now: Tick) {
         let DuplicateEvent { key, seen_at, belongs: owner, outcome } = *event;
         let (kind, until) = match outcome {
@@ -175,29 +165,12 @@ impl Slot {
         let owner = owner.unwrap_or(NO_PORT);
         let ports_word = u64::from(seen_at.0) << 48 | u64::from(owner.0) << 32 | kind;
         let times_word = u64::from(until) << 32 | u64::from(now.0);
-        let sequence = self.load_word(SEQUENCE_WORD);
-        self.0[SEQUENCE_WORD].store(sequence.wrapping_add(1), Ordering::Relaxed);
-        fence(Ordering::Release);
-        for (index, word) in [
-            (KEY_WORD, key.word()),
-            (PORTS_WORD, ports_word),
-            (COUNT_WORD, count),
-            (TIMES_WORD, times_word),
-        ] {
-            self.0[index].store(word, Ordering::Relaxed);
-        }
-        self.0[SEQUENCE_WORD].store(sequence.wrapping_add(2), Ordering::Release);
+        self.0.write([key.word(), ports_word, count, times_word]);
     }
 
     /// The slot's record; `None` if it is empty or being written.
     fn read(&self) -> Option<DuplicateRecord> {
-        let sequence = self.0[SEQUENCE_WORD].load(Ordering::Acquire);
-        let [key, ports, count, times] =
-            [KEY_WORD, PORTS_WORD, COUNT_WORD, TIMES_WORD].map(|index| self.load_word(index));
-        fence(Ordering::Acquire);
-        if !sequence.is_multiple_of(2) || self.load_word(SEQUENCE_WORD) != sequence {
-            return None;
-        }
+        let [key, ports, count, times] = self.0.read()?;
         Some(DuplicateRecord {
             sighting: DuplicateEvent {
                 key: Key::from_word(key)?,

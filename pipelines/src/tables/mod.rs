@@ -7,6 +7,7 @@
 
 pub mod connection_log;
 pub mod conntrack;
+pub mod dns_responses;
 pub mod duplicates;
 pub mod exact;
 pub mod fdb;
@@ -28,6 +29,7 @@ pub mod rate_limit;
 pub mod routes;
 pub mod sa;
 mod segment;
+mod seqlock;
 pub mod services;
 pub mod snat;
 pub mod static_fdb;

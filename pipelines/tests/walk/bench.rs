@@ -9,6 +9,7 @@ use dataplane::publish::Publication;
 use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::drops;
 use pipelines::switch::Switch;
+use pipelines::tables::dns_responses::DnsResponses;
 use pipelines::tables::fdb::{self, Key};
 use pipelines::tables::tunnels::Tunnel;
 use pipelines::tables::{self, Segment, maps};
@@ -197,7 +198,8 @@ impl Bench {
         let mut initial_tables = default_tables();
         change(&mut initial_tables);
         let tables = Publication::new(Arc::new(initial_tables), 1);
-        let state = WorkerState::new(fdb);
+        let dns_responses = Arc::new(DnsResponses::allocate());
+        let state = WorkerState { dns_responses, ..WorkerState::new(fdb) };
         let (learning, balancing) = (Arc::clone(&state.learning), Arc::clone(&state.balancing));
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, punt_ring) = RingBuffer::new(1);

@@ -6,6 +6,7 @@ mod bench;
 mod cache;
 mod capture;
 mod client_snat;
+mod dns;
 mod drops;
 mod duplicates;
 mod egress_nat;

@@ -106,10 +106,11 @@ impl View {
 
 impl From<&Counters> for Questions {
     fn from(counters: &Counters) -> Self {
+        let [repeated_own, repeated_cached] = counters.repeated();
         Self {
-            received: counters.questions.read(),
-            own: counters.own.read(),
-            cached: counters.cached.read(),
+            received: counters.questions.read() + repeated_own + repeated_cached,
+            own: counters.own.read() + repeated_own,
+            cached: counters.cached.read() + repeated_cached,
             forwarded: counters.forwarded.read(),
             failed: counters.failed.read(),
             refused: counters.refused.read(),

@@ -93,6 +93,13 @@ impl Cache {
         Some(response)
     }
 
+    /// Until when [`find`](Self::find) returns the same response: its TTLs change once a second,
+    /// and it expires at such a step.
+    pub(super) fn unchanged_until(&self, key: &Key, now: Duration) -> Option<Duration> {
+        let cached_at = self.entries.get(key)?.cached_at;
+        Some(cached_at + Duration::from_secs(now.saturating_sub(cached_at).as_secs() + 1))
+    }
+
     /// Caches a response, unless its TTL is zero. `bytes` is its size on the wire.
     pub fn put(&mut self, key: &Key, response: &Response, bytes: usize, now: Duration) {
         self.put_with_max_ttl(u32::MAX, key, response, bytes, now);

@@ -31,7 +31,7 @@ pub(super) struct HostServers {
     bound_addresses: Vec<IpAddr>,
     /// Whether each gateway address is assigned to this host, cached since the last refresh.
     local_gateways: HashMap<IpAddr, bool>,
-    next_refresh: Duration,
+    pub(super) next_refresh: Duration,
 }
 
 impl HostServer {

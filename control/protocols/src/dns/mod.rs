@@ -12,6 +12,7 @@
 //! | channel of model changes | control | the DNS thread |
 //! | [`access`], under a lock | both | both |
 //! | [`Counters`] | the DNS thread | control |
+//! | [`DnsResponses`], which workers repeat at gateways | the DNS thread | workers |
 //!
 //! The data path never waits for it: a query that finds the ring full is a counted drop.
 //!
@@ -55,6 +56,7 @@ use std::time::{Duration, Instant};
 use dataplane::counters::Counter;
 use dataplane::sleep::{Bell, Doorbell};
 use mio::{Poll, Token, Waker};
+use pipelines::tables::dns_responses::{DnsResponses, ResponseSource};
 
 pub use answer::{TTL, answer};
 pub use cache::{Cache, Key};
@@ -82,7 +84,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// DNS counters, written by the DNS thread.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Queries received.
+    /// Queries received, without the [repeated](Self::repeated) ones.
     pub questions: Counter,
     /// Queries answered from heddle's own zones.
     pub own: Counter,
@@ -104,9 +106,16 @@ pub struct Counters {
     in_flight: AtomicUsize,
     /// Containers with a listener at 127.0.0.11.
     listener_count: AtomicUsize,
+    responses: Arc<DnsResponses>,
 }
 
 impl Counters {
+    /// The queries that workers have answered in addition to [`own`](Self::own), and to
+    /// [`cached`](Self::cached).
+    pub fn repeated(&self) -> [u64; 2] {
+        [ResponseSource::Zones, ResponseSource::Cache].map(|source| self.responses.repeats(source))
+    }
+
     /// The current numbers of cached responses, in-flight queries and containers with a listener.
     pub fn now(&self) -> [usize; 3] {
         [&self.cache_entries, &self.in_flight, &self.listener_count]
@@ -141,27 +150,26 @@ pub struct DnsServer {
 
 impl DnsServer {
     /// Starts the DNS thread with empty zones. `host` wakes the host stack, which gets the returned
-    /// end of the gateway channel.
-    pub fn start(host: Arc<Bell>) -> io::Result<(Self, DnsClientEnd)> {
-        Self::start_with_store(host, DescriptorStore::default())
-    }
-
-    /// Like [`DnsServer::start`], and keeps the sockets at 127.0.0.11 in `store`, from which it
-    /// also adopts those of an earlier process.
-    pub fn start_with_store(
+    /// end of the gateway channel. `responses` is the workers' table, and `origin` the start of
+    /// their clock. The sockets at 127.0.0.11 are kept in `store`, from which those of an earlier
+    /// process are adopted.
+    pub fn start(
         host: Arc<Bell>,
         store: DescriptorStore,
+        responses: Arc<DnsResponses>,
+        origin: Instant,
     ) -> io::Result<(Self, DnsClientEnd)> {
         let poll = Poll::new()?;
         let waker: Arc<Bell> = Arc::new(Doorbell::new(Waker::new(poll.registry(), WAKER)?));
         let (commands, receiver) = channel();
         let (client_end, server_end) = gateway_channel::open(host, Arc::clone(&waker));
-        let counters = Arc::<Counters>::default();
+        let counters =
+            Arc::new(Counters { responses: Arc::clone(&responses), ..Counters::default() });
         let thread_waker = Arc::clone(&waker);
         let thread_counters = Arc::clone(&counters);
         let helper = PrivilegedHelper::start()?;
         let journal_file = journal::open_file(&store)?;
-        let access = access::DnsAccess::default();
+        let access = access::DnsAccess::new(responses);
         let thread_access = access.clone();
         let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
             confine(SandboxProfile::Talk);
@@ -175,7 +183,7 @@ impl DnsServer {
                 listeners,
                 journal_file,
             )
-            .run(&thread_waker, Instant::now());
+            .run(&thread_waker, origin);
         })?;
         Ok((Self { commands, waker, thread: Some(thread), counters, access }, client_end))
     }
@@ -230,9 +238,11 @@ impl DnsServer {
         &self.counters
     }
 
-    /// Errors are ignored: a thread that has exited needs no commands.
+    /// Errors are ignored: a thread that has exited needs no commands. Later queries see the
+    /// command's effect, because workers repeat no earlier response.
     fn send_command(&self, command: Command) {
         let _ = self.commands.send(command);
+        self.counters.responses.invalidate();
         let _ = self.waker.ring();
     }
 }

@@ -113,7 +113,7 @@ pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
     /// The unusable `nameserver` lines that have already been logged.
     logged_lines: Vec<UnusableLine>,
-    next_reload: Duration,
+    pub(super) next_reload: Duration,
 }
 
 impl SystemResolvers {

@@ -23,8 +23,10 @@ use std::time::{Duration, Instant};
 use base::privileges::PrivilegedHelper;
 use dataplane::ids::SegmentId;
 use dataplane::sleep::Bell;
+use dataplane::time::Nanos;
 use hickory_proto::op::ResponseCode;
 use mio::{Events, Poll, Token};
+use pipelines::tables::dns_responses::{QueryKey, ResponseSource};
 
 use self::connections::ClientConnection;
 use self::engine::EngineQueries;
@@ -59,6 +61,8 @@ pub(super) struct Server {
     dns_channel: DnsServerEnd,
     counters: Arc<Counters>,
     zones: Zones,
+    /// The generation of the workers' responses, from before the last commands were read.
+    generation: u64,
     gateway_queries: FairQueue<(SegmentId, IpAddr), GatewayMessage>,
     held: HeldQueries,
     access: DnsAccess,
@@ -99,6 +103,8 @@ pub(super) struct PendingRequest {
     request: Request,
     recipient: Recipient,
     querier: Querier,
+    /// Set for a UDP query at a gateway, whose response workers may repeat.
+    repeat_key: Option<QueryKey>,
 }
 
 impl PendingRequest {
@@ -144,6 +150,7 @@ impl Server {
             dns_channel,
             counters,
             zones: Zones::default(),
+            generation: 0,
             gateway_queries: FairQueue::default(),
             held: HeldQueries::default(),
             access: listeners.access().clone(),
@@ -200,6 +207,7 @@ impl Server {
     /// Processes commands, gateway queries and timers. Returns whether there was any work.
     fn poll_once(&mut self, now: Duration) -> bool {
         let mut has_work = !self.pending_tokens.is_empty();
+        self.generation = self.counters.responses.generation();
         while let Ok(command) = self.commands.try_recv() {
             has_work = true;
             self.run_command(command, now);
@@ -407,6 +415,7 @@ impl Server {
             recipient,
             journal_slot: Rc::default(),
             querier: Querier::default(),
+            repeat_key: self.repeat_key(bytes, client, recipient),
         };
         self.resolve(query, scope, client, now);
     }
@@ -493,7 +502,9 @@ impl Server {
             return Some(query);
         };
         self.counters.own.add(1);
-        self.reply(query.recipient, query.request.respond(response));
+        // Several addresses are shuffled for each query.
+        let until = (response.answers.len() <= 1).then_some(Nanos(u64::MAX));
+        self.reply_and_repeat(&query, &response, ResponseSource::Zones, until);
         None
     }
 

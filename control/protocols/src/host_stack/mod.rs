@@ -2,11 +2,11 @@
 //! cannot answer in place. It has its own thread.
 //!
 //! On each network heddle is a host at the gateway addresses. Workers answer ARP, neighbour
-//! discovery and echo themselves. They punt the rest over one bounded ring per worker to a TCP/IP
-//! stack per network. Its output goes over one ring to worker 0, which processes it as received on
-//! the host stack's port in that network. The stack reassembles fragments, answers echo, resets TCP
-//! connections and reports UDP ports as unreachable. Its only sockets are for backend health checks
-//! and DNS over TCP; DNS queries go to [`crate::dns`].
+//! discovery, echo and repeated DNS queries themselves. They punt the rest over one bounded ring
+//! per worker to a TCP/IP stack per network. Its output goes over one ring to worker 0, which
+//! processes it as received on the host stack's port in that network. The stack reassembles
+//! fragments, answers echo, resets TCP connections and reports UDP ports as unreachable. Its only
+//! sockets are for backend health checks and DNS over TCP; DNS queries go to [`crate::dns`].
 //!
 //! | state | writer | reader |
 //! |---|---|---|

@@ -10,6 +10,7 @@ use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
 use dataplane::publish::Publication;
 use dataplane::worker::{Policy, WorkerSlot};
 use pipelines::context::state::WorkerState;
+use pipelines::tables::dns_responses::DnsResponses;
 use pipelines::tables::{Tables, fdb};
 use protocols::dns::DnsServer;
 use protocols::host_stack::{Host, Wiring};
@@ -108,14 +109,16 @@ impl Plane {
             .unwrap_or(started_at);
         let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(time_origin);
+        let responses = Arc::new(DnsResponses::allocate());
         let worker_parts = slots.into_iter().zip(pools).zip(rings).zip(&settings.cores);
         for (((slot, pool), rings), &core) in worker_parts {
-            let state = worker_state(&fdb, &conntrack);
+            let dns_responses = Arc::clone(&responses);
+            let state = WorkerState { dns_responses, ..worker_state(&fdb, &conntrack) };
             let policy = Policy { core, linger: settings.linger };
             workers.spawn(slot, state, &tables, pool, rings, policy)?;
         }
-        let (dns, dns_channel) =
-            DnsServer::start_with_store(wiring.bell(), store).map_err(PlaneError::Host)?;
+        let (dns, dns_channel) = DnsServer::start(wiring.bell(), store, responses, time_origin)
+            .map_err(PlaneError::Host)?;
         let host_stack =
             Host::start(wiring, host_pool, from_host, first_waker, Some(dns_channel), time_origin);
         let plane = Self {

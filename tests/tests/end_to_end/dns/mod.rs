@@ -3,6 +3,7 @@
 mod connections;
 mod host_server;
 mod port_53;
+mod repeats;
 mod resolv_conf;
 mod upgrade;
 

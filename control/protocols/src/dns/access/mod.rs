@@ -20,6 +20,7 @@ use dataplane::wire::protocol::{TCP, UDP};
 use hickory_proto::op::ResponseCode;
 use model::access::{EffectivePolicy, Member};
 use model::objects::{Endpoint, Model};
+use pipelines::tables::dns_responses::DnsResponses;
 use pipelines::tables::policy::{PendingLookup, PendingLookups, ResolvedAddresses};
 
 use super::message::Response;
@@ -66,6 +67,8 @@ pub struct Registry {
     missed_names: u64,
     /// The external names that each endpoint has resolved, since the log has read them.
     resolved_names: BTreeMap<String, BTreeSet<String>>,
+    /// Only unrestricted queriers have responses there, so a new client invalidates them.
+    responses: Arc<DnsResponses>,
 }
 
 struct Client {
@@ -110,6 +113,10 @@ pub(super) enum Source {
 }
 
 impl DnsAccess {
+    pub(super) fn new(responses: Arc<DnsResponses>) -> Self {
+        Self(Arc::new(Mutex::new(Registry { responses, ..Registry::default() })))
+    }
+
     /// Gives access to the state. Queries wait meanwhile.
     pub fn lock(&self) -> MutexGuard<'_, Registry> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -173,6 +180,7 @@ impl Registry {
             self.by_netns.entry(netns.clone()).or_default().insert(name.clone());
         }
         self.clients.insert(name.clone(), client);
+        self.responses.invalidate();
         resolved
     }
 

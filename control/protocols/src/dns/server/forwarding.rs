@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane::time::Nanos;
 use hickory_proto::op::ResponseCode;
 use mio::net::{TcpStream, UdpSocket};
+use pipelines::tables::dns_responses::ResponseSource;
 
 use super::{ClientKey, PendingRequest, Server};
 use crate::dns::cache::Key;
@@ -46,11 +48,13 @@ impl Server {
                 .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
         let key = Key::new(upstreams, request);
+        let until = waiter.repeat_key.and_then(|_| self.cached_response_until(&key, now));
         let random = &mut || self.random.next();
         match self.forwarder.ask(key, request, (client, waiter.clone()), random, now) {
             QueryOutcome::Known(waiter, response) => {
                 self.counters.cached.add(1);
-                self.reply_to_all(vec![waiter], &response);
+                self.record_response(&waiter, &response);
+                self.reply_and_repeat(&waiter, &response, ResponseSource::Cache, until);
             }
             QueryOutcome::Waits => {
                 self.record_waiting(&waiter);
@@ -66,6 +70,14 @@ impl Server {
                 self.reply_to_all(vec![waiter], &Response::of(ResponseCode::ServFail));
             }
         }
+    }
+
+    /// Until when a query gets the same response from the cache. That ends earlier if the default
+    /// upstreams, which are part of the key, are due to be read again.
+    fn cached_response_until(&self, key: &Key, now: Duration) -> Option<Nanos> {
+        let next_step = self.forwarder.cache().unchanged_until(key, now)?;
+        let reloads = [self.system_resolvers.next_reload, self.host_servers.next_refresh];
+        Some(reloads.into_iter().filter(|due| *due > now).fold(next_step, Duration::min).into())
     }
 
     /// Sends a query to all of its pending upstreams, or to `only_upstream`.

@@ -316,7 +316,7 @@ mod tests {
         let query = b"\0\0\0\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
         let request = Request::read(query, QueryTransport::Stream).unwrap();
         let (journal_slot, querier, lookups, unverified) = Default::default();
-        let query = PendingRequest { journal_slot, request, recipient, querier };
+        let query = PendingRequest { journal_slot, request, recipient, querier, repeat_key: None };
         let servers = NameServers { addresses: Vec::new(), netns: netns.map(str::to_owned) };
         Relay { listener: 1, query, servers, id: 0, lookups, unverified }
     }

@@ -1,22 +1,63 @@
 //! Sends responses to the clients that wait for them.
 
-use super::{PendingRequest, Recipient, Server};
+use dataplane::time::Nanos;
+use pipelines::tables::dns_responses::{QueryKey, ResponseSource, Validity};
+
+use super::{ClientKey, PendingRequest, Recipient, Server};
 use crate::dns::access::{Source, name_text};
-use crate::dns::gateway_channel::GatewayMessage;
+use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::dns::message::Response;
 
 impl Server {
     pub(super) fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        for PendingRequest { request, recipient, querier, .. } in waiters {
-            if !querier.is_unrestricted() {
-                let name = &name_text(&request.question.name);
-                let mut access = self.access.lock();
-                access.record(&querier, name, response, Source::Upstream);
-                access.log_if_resolved(&querier, name, response);
-            }
-            self.reply(recipient, request.respond_with(response));
+        for query in waiters {
+            self.record_response(&query, response);
+            self.reply(query.recipient, query.request.respond_with(response));
         }
         self.dns_channel.answers.ring();
+    }
+
+    /// Passes an upstream's response to access control. Call it before that is sent.
+    pub(super) fn record_response(&self, query: &PendingRequest, response: &Response) {
+        let PendingRequest { request, querier, .. } = query;
+        if !querier.is_unrestricted() {
+            let name = &name_text(&request.question.name);
+            let mut access = self.access.lock();
+            access.record(querier, name, response, Source::Upstream);
+            access.log_if_resolved(querier, name, response);
+        }
+    }
+
+    /// The key under which workers look for a query's response, if they see such a query.
+    pub(super) fn repeat_key(
+        &self,
+        query: &[u8],
+        client: ClientKey,
+        recipient: Recipient,
+    ) -> Option<QueryKey> {
+        let ClientKey::Address(segment, address) = client else { return None };
+        let Recipient::Gateway(GatewayClient { route, .. }) = recipient else { return None };
+        let ReturnPath::Datagram { own, .. } = route else { return None };
+        Some(self.counters.responses.key(segment, [address, own.ip()].map(Into::into), query))
+    }
+
+    /// Replies, and lets workers repeat the response `until` a time or the next change. They do not
+    /// if access control has to see the client's queries.
+    pub(super) fn reply_and_repeat(
+        &mut self,
+        query: &PendingRequest,
+        response: &Response,
+        source: ResponseSource,
+        until: Option<Nanos>,
+    ) {
+        let message = query.request.respond_with(response);
+        if let Some((key, until)) = query.repeat_key.zip(until)
+            && query.querier.is_unrestricted()
+        {
+            let validity = Validity { generation: self.generation, until };
+            self.counters.responses.put(key, &message, source, validity);
+        }
+        self.reply(query.recipient, message);
     }
 
     pub(super) fn reply(&mut self, recipient: Recipient, message: Vec<u8>) {
