@@ -233,7 +233,7 @@ pub fn uses_pause_frames(device: &str) -> Result<Option<bool>, Error> {
 }
 
 /// The name of the device's driver.
-pub(crate) fn driver(device: &str) -> Result<String, Error> {
+pub fn driver(device: &str) -> Result<String, Error> {
     // `struct ethtool_drvinfo` starts with the command and the driver's name.
     let mut words = [0; 49];
     words[0] = ETHTOOL_GDRVINFO;

@@ -16,8 +16,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-use ::netdev::netlink::{Link, netdev};
-use ::netdev::netns::Netns;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::port::af_packet::socket::{self, Frames, Membership, Options, Socket};
@@ -26,6 +24,8 @@ use dataplane::port::af_xdp::{self, AfXdp};
 use dataplane::port::{Port, udp};
 use dataplane::wire;
 use dataplane::worker::Handle;
+use netdev::netlink::Link;
+use netdev::netns::Netns;
 use pipelines::switch::Switch;
 
 pub(super) use error::IoBackendError;
@@ -39,6 +39,7 @@ use super::Plane;
 use super::frame_match::{FrameMatch, Tunnels};
 use super::host_device::HostDevice;
 use super::offload::vxlan;
+use super::offloads::zero_copy_without_merging;
 use super::port::EspSockets;
 use super::port_spec::PortSpec;
 use super::private_netns::PortResources;
@@ -153,8 +154,8 @@ fn has_zero_copy(request: &OpenRequest<'_>) -> Result<bool, IoBackendError> {
         pin_check.admit(ledger.arena(), 1).is_err()
             || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 })
     };
-    let query = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
-    Ok(request.netns.run(query)??)
+    let link = request.link;
+    request.netns.run(|| Ok(zero_copy_without_merging(link)?.unwrap_or_else(probe)))?
 }
 
 /// Opens kernel sockets on an underlay that uses AF_XDP, because AF_XDP cannot reach a peer

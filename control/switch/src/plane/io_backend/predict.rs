@@ -1,11 +1,12 @@
 //! Predicts which I/O backend [`open`](super::open) would choose. It neither attaches a program nor
 //! binds a socket, which can reset the link.
 
-use ::netdev::netlink::{Link, netdev};
+use netdev::netlink::Link;
 
 use super::xdp_backend::usable_stack;
 use super::{BackendKind, BackendReason, IoBackendError, choose};
 use crate::plane::frame_match::FrameMatch;
+use crate::plane::offloads::zero_copy_without_merging;
 
 const ZERO_COPY_UNKNOWN: &str =
     "or af_xdp if the driver has zero-copy, which this kernel does not report";
@@ -42,7 +43,7 @@ fn describe_backend(
         if matches!(frame_match, FrameMatch::Tunnels(..)) { "udp" } else { "af_packet" };
     let mut is_reported = true;
     let has_zero_copy = || {
-        let zero_copy = netdev::zero_copy(link.index)?;
+        let zero_copy = zero_copy_without_merging(link)?;
         is_reported = zero_copy.is_some();
         Ok(zero_copy.unwrap_or(false))
     };
