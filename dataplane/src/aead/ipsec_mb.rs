@@ -3,6 +3,9 @@
 //! The library has code for each generation of x86-64 processors, and chooses among them when it
 //! initialises a manager (`IMB_MGR`). heddle copies the GCM functions from a manager. They use no
 //! state but their arguments, so all threads share them.
+//!
+//! A manager gets the code for VAES on 256 bits only if the processor also has GFNI, which other
+//! algorithms need. AMD's Zen 3 lacks that, so there heddle looks the functions up by name.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_uint, c_void};
@@ -86,8 +89,33 @@ impl Library {
             initialise(allocated.as_ptr(), std::ptr::null_mut());
             let manager = allocated.read();
             free(allocated.as_ptr());
+            let manager = manager.with_vaes_avx2(&handle).unwrap_or(manager);
             Some(Self { manager, _handle: handle })
         }
+    }
+}
+
+impl Manager {
+    /// Replaces the functions with those for VAES on 256 bits. `None` if the processor cannot run
+    /// them, the library chooses VAES itself, or it is older than 2.0 and has none.
+    ///
+    /// # Safety
+    /// `library` must be a tested version of Intel's library.
+    unsafe fn with_vaes_avx2(mut self, library: &libloading::Library) -> Option<Self> {
+        if !has_vaes_without_gfni() {
+            return None;
+        }
+        for (index, bits) in [(0, 128), (2, 256)] {
+            let name = |operation| format!("aes_gcm_{operation}_{bits}_vaes_avx2");
+            // SAFETY: the library puts these functions into the same fields on other processors.
+            // They use AVX2, VAES and VPCLMULQDQ, and nothing newer.
+            unsafe {
+                self.encrypt[index] = Some(*library.get::<Crypt>(name("enc").as_str()).ok()?);
+                self.decrypt[index] = Some(*library.get::<Crypt>(name("dec").as_str()).ok()?);
+                self.expand[index] = Some(*library.get::<Expand>(name("pre").as_str()).ok()?);
+            }
+        }
+        Some(self)
     }
 }
 
@@ -155,6 +183,18 @@ pub(super) fn has_aes_ni() -> bool {
     cfg_select! {
         target_arch = "x86_64" => {
             is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq") && is_x86_feature_detected!("avx")
+        }
+        _ => { false }
+    }
+}
+
+fn has_vaes_without_gfni() -> bool {
+    cfg_select! {
+        target_arch = "x86_64" => {
+            is_x86_feature_detected!("avx2")
+                && is_x86_feature_detected!("vaes")
+                && is_x86_feature_detected!("vpclmulqdq")
+                && !is_x86_feature_detected!("gfni")
         }
         _ => { false }
     }
