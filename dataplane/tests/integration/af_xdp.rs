@@ -195,6 +195,47 @@ fn frames_are_padded_to_the_17_bytes_that_intels_cards_need() {
     fixture.close_ports();
 }
 
+/// Sends 134 frames for each 17 that the first port reads, and then reads the rest. Returns how
+/// many of them arrived, and the fewest free small buffers. Checks that the pool gets all back.
+fn overload(fixture: &Fixture, rounds: usize) -> (usize, usize) {
+    let side = &fixture.endpoints[0];
+    let sender = side.container.run(|| LinkSocket::open(side.container_ifindex, 0x88b5)).unwrap();
+    let frame = [&[0xff; 6][..], &[2; 6], &[0x88, 0xb5], &[7; 46]].concat();
+    let port = side.port;
+    let command = move |worker: &mut Worker<CrossConnect>| {
+        let (engine, mut batch) = (worker.engine(), Vec::new());
+        engine.receive(port, &mut batch, 0, Nanos::default());
+        let free_before = engine.pool().free().0;
+        let (mut arrived, mut fewest_free) = (0, free_before);
+        for round in 0.. {
+            if round < rounds {
+                (0..134).for_each(|_| sender.send(&frame).unwrap());
+            }
+            let status = engine.receive(port, &mut batch, 17, Nanos::default());
+            arrived += batch.iter().filter(|packet| packet.data() == frame).count();
+            batch.drain(..).for_each(|packet| engine.pool().give(packet.into_frame()));
+            fewest_free = fewest_free.min(engine.pool().free().0);
+            if round >= rounds && status != ReceiveStatus::More {
+                break;
+            }
+        }
+        assert!(engine.pool().free().0 >= free_before);
+        (arrived, fewest_free)
+    };
+    fixture.worker.ask(command).unwrap()
+}
+
+#[test]
+fn burst_borrows_only_spare_buffers_and_returns_them() {
+    netdev::require_root!();
+    let mut fixture = Fixture::new(1500);
+    fixture.open_ports(AfXdp::open);
+    assert_eq!(overload(&fixture, 17).0, 17 * 134);
+    let (arrived, fewest_free) = overload(&fixture, 41);
+    assert!(arrived < 41 * 134 && fewest_free >= POOL_SIZES.0 / 4, "{arrived}, {fewest_free}");
+    fixture.close_ports();
+}
+
 #[test]
 fn port_recovers_after_its_device_was_down() {
     netdev::require_root!();

@@ -14,6 +14,9 @@ use crate::memory::{Frame, Ledger, Purpose};
 const TX_RING_SIZE: u32 = 1024;
 /// The maximum size of a fill ring, in slots.
 const MAX_FILL_FRAMES: u32 = 1 << 15;
+/// The minimum size of the receive and fill rings, in slots. The size limits a burst, and also the
+/// delay under overload.
+const MIN_RX_RING_SIZE: u32 = 4096;
 
 impl AfXdp {
     /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
@@ -158,7 +161,7 @@ impl AfXdp {
 
 impl RingSizes {
     fn for_settings(settings: Settings) -> Self {
-        let rx_slots = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
+        let rx_slots = settings.frames.clamp(MIN_RX_RING_SIZE, MAX_FILL_FRAMES).next_power_of_two();
         Self { rx_slots, tx_slots: TX_RING_SIZE }
     }
 }

@@ -19,6 +19,10 @@ pub(super) const XDP_PKT_CONTD: u32 = 1;
 /// The position of the offset within an unaligned address (`XSK_UNALIGNED_BUF_OFFSET_SHIFT`).
 const OFFSET_SHIFT: u32 = 48;
 
+/// A burst borrows buffers only while a quarter of the pool's small ones stay free, for packets in
+/// transit.
+const RESERVE_DIVISOR: usize = 4;
+
 #[derive(Debug)]
 pub(super) enum Reassembly {
     /// The buffers received so far, copied into one packet.
@@ -37,7 +41,8 @@ impl AfXdp {
         counters: &PortCounters,
     ) -> bool {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        let rx_count = self.socket.rx.ready_slots(budget).min(budget);
+        // The index is always reloaded, because the refill depends on the backlog.
+        let rx_count = self.socket.rx.ready_slots(u32::MAX).min(budget);
         let old_len = batch.len();
         for _ in 0..rx_count {
             let descriptor = self.socket.rx.pop(Descriptor::load);
@@ -61,9 +66,24 @@ impl AfXdp {
         rx_count > 0
     }
 
+    /// How many buffers the kernel should get. A buffer whose frame waits in the receive ring is
+    /// replaced early, so that a burst can fill that whole ring. The empty buffers never exceed
+    /// the target depth, so the pool has the others back as soon as the burst has been read.
+    fn fill_deficit(&mut self, pool: &Pool) -> u32 {
+        let deficit = self.fill_target.saturating_sub(self.fill_count);
+        let backlog = self.socket.rx.ready_slots(0);
+        if backlog == 0 {
+            return deficit;
+        }
+        let wanted = (self.fill_target + backlog).min(self.ring_sizes.rx_slots);
+        let spare = pool.free().0.saturating_sub(pool.arena().geometry().small / RESERVE_DIVISOR);
+        let spare = u32::try_from(spare).unwrap_or(u32::MAX);
+        wanted.saturating_sub(self.fill_count).min(spare).max(deficit)
+    }
+
     /// Tops up the fill ring to its target depth.
     pub(super) fn refill(&mut self, pool: &mut Pool) {
-        let fill_deficit = self.fill_target.saturating_sub(self.fill_count);
+        let fill_deficit = self.fill_deficit(pool);
         let fill_deficit = fill_deficit.min(self.socket.fill.free_slots(fill_deficit));
         let mut filled_count = 0;
         while filled_count < fill_deficit {

@@ -52,7 +52,8 @@ pub struct Settings {
     /// The queue.
     pub queue: Queue,
     /// The number of frames in the fill ring, at most 32,768. An idle port holds this many buffers,
-    /// and can absorb a burst of this size while its worker is busy.
+    /// and can absorb a burst of this size while its worker is busy. While the worker reads a
+    /// longer burst, the port borrows spare buffers, until at least 4,096 frames wait.
     pub frames: u32,
     /// The kind of link.
     pub peer: Peer,

@@ -30,7 +30,7 @@ pub(in crate::plane) fn predict(
 
 /// Whether a device would get sockets. A card counts as having zero-copy if the kernel does not tell.
 pub(in crate::plane) fn uses_sockets(link: &Link, frame_match: &FrameMatch<'_>) -> bool {
-    let has_zero_copy = || Ok(netdev::zero_copy(link.index)?.unwrap_or(true));
+    let has_zero_copy = || Ok(zero_copy_without_merging(link)?.unwrap_or(true));
     matches!(choose(frame_match, link, has_zero_copy), Ok((BackendKind::Sockets, _)))
 }
 
