@@ -96,7 +96,8 @@ fn compare_writes_a_report_with_all_available_baselines() {
     let _lock = TestLock::acquire();
     let directory = tempfile::tempdir().unwrap();
     let report_dir = directory.path().to_str().unwrap();
-    let benchmarks = "packets tcp services published egress parent hosts encrypted changes";
+    let benchmarks =
+        "packets tcp services published egress parent lan trunk overlay hosts encrypted changes";
     perf(&format!("compare --quick --report {report_dir} {benchmarks}"));
     let report = Document::read(&directory.path().join("report.json")).unwrap();
     println!("figure: perf compare --quick without the pipeline takes {:.0} s", report.seconds);
@@ -121,6 +122,10 @@ fn compare_writes_a_report_with_all_available_baselines() {
         assert!(subjects_in(table).starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
     }
     assert!(subjects_in("to the LAN").contains(&HEDDLE), "{report}");
+    for table in ["between two LAN ports", "on a trunk"] {
+        assert_eq!(subjects_in(table), ["Linux bridge", HEDDLE], "{report}");
+    }
+    assert_eq!(subjects_in("LAN ports of two hosts"), [HEDDLE, "kernel VXLAN"], "{report}");
     assert!(subjects_in("virtual IP").contains(&"nftables DNAT"), "{report}");
     let dnat_subjects =
         ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports", "heddle, source route"];

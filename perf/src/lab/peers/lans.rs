@@ -99,7 +99,7 @@ impl Machines {
 
     fn connect_overlay(&self, testbed: &Testbed<'_>, running: &mut Running) -> Result<()> {
         let [first, second] =
-            [1, 2].map(|it| self.create_host(testbed, &format!("{}-{it}", testbed.name)));
+            [1, 2].map(|it| self.create_host(testbed, &format!("{}-host{it}", testbed.name)));
         let hosts = [first?, second?];
         hosts[0].add_veth(DEVICE, &hosts[1])?;
         let numbers = [(1, 2), (2, 1)];
