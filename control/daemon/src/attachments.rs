@@ -1,13 +1,10 @@
-//! Removes the endpoints of CNI and Podman containers that ended while heddle was down. A runtime
-//! need not report those after a reboot, and may then give the path of a namespace to another
-//! container.
+//! Removes the endpoints of containers that ended while heddle was down, so that no service offers
+//! them. A CNI runtime or Podman need not report those after a reboot, and may then give the path
+//! of a namespace to another container. Docker reports them only once its engine runs again.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 
-use base::files::write_private;
-use config::container::is_attachment;
+use config::container::{is_attachment, is_of_docker};
 use model::device_location::DeviceLocation;
 use model::store::{State, Store};
 use model::{Stored, ipam};
@@ -15,9 +12,6 @@ use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 
 use crate::kind::Kind;
-
-/// The file in the state directory that has the boot ID of the last start.
-const BOOT_FILE: &str = "boot_id";
 
 /// Removes them from `stored` and from the store, with their addresses and published ports.
 /// `instance` is the prefix of the devices' aliases.
@@ -31,7 +25,12 @@ pub(crate) fn remove_dead(
         let name = device.alias.strip_prefix(instance)?;
         (is_attachment(name) && is_dead(device, has_rebooted)).then(|| name.to_owned())
     };
-    let names: BTreeSet<_> = stored.sites.iter().filter_map(dead_endpoint).collect();
+    let mut names: BTreeSet<_> = stored.sites.iter().filter_map(dead_endpoint).collect();
+    // Within one boot, a container's namespace may be hidden in the engine's mount namespace.
+    if has_rebooted {
+        let dead = stored.objects.iter().filter(|it| is_dead_docker_endpoint(it, instance));
+        names.extend(dead.map(|object| object.name().to_owned()));
+    }
     if names.is_empty() {
         return;
     }
@@ -60,17 +59,15 @@ pub(crate) fn remove_dead(
     }
 }
 
-/// Returns whether the last start was in another boot.
-pub(crate) fn record_boot(directory: &Path) -> bool {
-    let current = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let last = fs::read_to_string(directory.join(BOOT_FILE)).ok();
-    if last.as_ref() == Some(&current) {
-        return false;
-    }
-    if let Err(error) = write_private(directory, BOOT_FILE, &current) {
-        tracing::warn!(%error, "cannot write {BOOT_FILE}");
-    }
-    last.is_some()
+/// The engine moves the device, so the store has no location for it.
+fn is_dead_docker_endpoint(object: &Stored, instance: &str) -> bool {
+    let name = object.name();
+    let is_missing_in = |netns: &str| {
+        let alias = format!("{instance}{name}");
+        is_dead(&DeviceLocation { netns: netns.into(), name: String::new(), alias }, true)
+    };
+    matches!(object, Stored::Endpoint(body)
+        if is_of_docker(name) && body["netns"].as_str().is_none_or(is_missing_in))
 }
 
 /// Within one boot a missing device proves nothing, since `heddle stop --detach` removes those of

@@ -20,7 +20,7 @@
 //! | `data_path` | `SwarmAddresses`: a Docker swarm's addresses for this host, from which the underlay follows |
 //! | `keys` | `KeyExchange`: the handle of the key exchange thread |
 //! | `path_probes` | `PathProbes`: probes the paths to peers for `heddle doctor` |
-//! | `start`, [`reload`], `migration`, `shutdown` | the life cycle |
+//! | `start`, `boot`, [`reload`], `migration`, `shutdown` | the life cycle |
 //! | `change`, `kind`, `merge_patch`, `backends` | create, inspect, update and remove for the API |
 //! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
@@ -34,6 +34,7 @@
 
 mod attachments;
 mod backends;
+mod boot;
 mod change;
 mod cluster;
 mod data_path;

@@ -95,7 +95,10 @@ impl Daemon {
         if config.host.docker.is_some() && config.host.swarm.is_some() {
             switch.plane.dns_server().access().lock().expect_descriptions();
         }
-        let has_rebooted = is_cold_start && crate::attachments::record_boot(&config.host.state);
+        let has_rebooted = is_cold_start && crate::boot::has_changed(&config.host.state);
+        if has_rebooted {
+            crate::boot::discard_states(&config.host.state);
+        }
         if is_cold_start {
             crate::attachments::remove_dead(
                 &mut store,
@@ -125,6 +128,9 @@ impl Daemon {
         let mut local = LocalState::new(config, store, &mut stored, switch, keys)?;
         if has_rebooted && let Err(error) = crate::cluster::tasks::withdraw_all(&mut local) {
             tracing::warn!(%error, "cannot withdraw the swarm tasks of the last boot");
+        }
+        if is_cold_start {
+            crate::boot::record(&state_dir);
         }
         local.peer_names.resolved = inherited.resolved_names;
         cluster.import_records(&mut local, inherited.remote_records, inherited.services);

@@ -4,10 +4,12 @@
 mod config_file;
 mod peers;
 mod persistence;
+mod reboots;
 mod requests;
 mod services;
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt;
 
 use base::descriptors::FdList;
 use config::service::BackendTarget;
@@ -38,6 +40,13 @@ impl TestDaemon {
         Self::start(self.copy_state(), objects)
     }
 
+    /// Like [`Self::after_crash`], in another boot.
+    fn after_power_loss(&self, objects: &str) -> Self {
+        let directory = self.copy_state();
+        fs::write(directory.path().join("state").join(boot::BOOT_FILE), "the last boot").unwrap();
+        Self::start(directory, objects).unwrap()
+    }
+
     /// Starts a daemon that inherits this one's cluster records, as in a hot restart.
     pub(crate) fn after_hot_restart(&self, objects: &str) -> Self {
         let directory = self.copy_state();
@@ -63,7 +72,10 @@ impl TestDaemon {
         fs::create_dir(&state).unwrap();
         for entry in fs::read_dir(self.directory.path().join("state")).unwrap() {
             let entry = entry.unwrap();
-            fs::copy(entry.path(), state.join(entry.file_name())).unwrap();
+            // Opening keepalived's FIFO would block.
+            if !entry.file_type().unwrap().is_fifo() {
+                fs::copy(entry.path(), state.join(entry.file_name())).unwrap();
+            }
         }
         directory
     }

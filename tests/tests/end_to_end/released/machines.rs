@@ -6,7 +6,7 @@ use super::*;
 
 /// Copies only heddle's directories, because a machine shares `/`, `/usr` and `/var` with the real
 /// host. Keeps a link to each recorded file, whose access time shows whether it has been read, even
-/// after it has been replaced.
+/// after it has been replaced. The files count as those of this boot, since a reboot discards some.
 const RESTORE: &str = r"
     set -e
     mkdir /tmp/files && cd /tmp/files
@@ -14,6 +14,7 @@ const RESTORE: &str = r"
     for parent in etc var/lib usr/local/lib; do
         [ ! -d $parent/heddle ] || cp -a $parent/heddle /$parent/
     done
+    cat /proc/sys/kernel/random/boot_id > /var/lib/heddle/boot_id
     cp -al /var/lib/heddle /var/lib/recorded
     find /var/lib/recorded -type f -exec touch -a -d @0 {} +
 ";

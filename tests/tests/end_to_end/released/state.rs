@@ -195,7 +195,11 @@ fn unpack(release: &Release, name: &str, pair: &HostPair) -> Contents {
     fs::create_dir(pair.state_dir()).unwrap();
     let archive = release.fixture(&format!("{name}.tar.gz"));
     stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(pair.state_dir()));
-    Contents::of(&pair.state_dir())
+    let contents = Contents::of(&pair.state_dir());
+    // After a reboot, a start would discard some files without reading them.
+    let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap();
+    fs::write(pair.state_dir().join("boot_id"), boot_id).unwrap();
+    contents
 }
 
 /// Starts the current binary, and waits until its API returns the same objects as the released
