@@ -260,6 +260,19 @@ fn vip_is_shared_only_at_protocol_6_and_with_no_other_worker() {
 }
 
 #[test]
+fn checked_backend_serves_once_its_record_arrives_after_the_service() {
+    let mut node = start_host(1);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
+        "backends": [{ "endpoint": "web-2" }], "health": { "check": "tcp" },
+    });
+    node.add(Kind::Service, service);
+    assert!(node.model().services["frontend"].backend_statuses[0].is_failing);
+    replicate(&mut node, 2, &start_host(2));
+    assert_eq!(backend_rows(&node), ["1 10.9.0.20"]);
+}
+
+#[test]
 fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     let [mut first, mut second] = [1, 2].map(start_host);
     let service = json!({
