@@ -55,7 +55,12 @@ impl Api {
         self.object_response(StatusCode::CREATED, kind, &name)
     }
 
-    pub(crate) async fn update(&self, kind: Kind, name: &str, patch: Value) -> Reply {
+    pub(crate) async fn update(&self, kind: Kind, name: &str, mut patch: Value) -> Reply {
+        if kind == Kind::Service {
+            let daemon = self.daemon.borrow();
+            let labels = std::cell::LazyCell::new(|| crate::names::all(&daemon));
+            daemon.resolve_backend_names(name, &mut patch, |it| labels.find_endpoint(it).cloned());
+        }
         let compute_change = async |revision| match kind {
             Kind::Network => Ok(self.daemon.borrow().network_update(name, &patch)?),
             Kind::Service => {

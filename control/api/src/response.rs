@@ -159,6 +159,7 @@ impl From<Error> for ApiResponse {
             | Error::SharedNetwork(_)
             | Error::Unshareable { .. }
             | Error::OwnedByHost { .. }
+            | Error::OwnedBySwarm(_)
             | Error::Renamed { .. }
             | Error::InUse { .. }
             | Error::Keys(_)

@@ -26,7 +26,9 @@ macro_rules! state_files {
 
 state_files! {
     /// The states that commands have given to the backends of the configuration file.
-    BACKEND_STATES = "backend-states-1.json", Required("repeat each `heddle service drain`");
+    BACKEND_STATES = "backend-states-2.json", Required("repeat each `heddle service drain`");
+    /// The same from 0.6.0, which has none for the endpoints that an alias selects.
+    BACKEND_STATES_1 = "backend-states-1.json", Required("repeat each `heddle service drain`");
     /// The networks that are closed until the user has checked the host's firewall.
     CLOSED_NETWORKS = "closed-networks-1.json", Required("so open the networks that it has closed");
     /// The other hosts' records and the cluster's services.

@@ -103,7 +103,11 @@ impl Daemon {
     /// The body of a run-time object after `patch`; `None` if the API cannot change the object.
     pub fn patched(&self, kind: Kind, name: &str, patch: &Value) -> Option<Value> {
         let mut body = self.editable_body(kind, name).ok()?.clone();
-        merge(&mut body, patch.clone());
+        let mut patch = patch.clone();
+        if kind == Kind::Service {
+            backends::apply_patch(&mut body, &mut patch).ok()?;
+        }
+        merge(&mut body, patch);
         Some(body)
     }
 
@@ -176,11 +180,13 @@ impl Daemon {
             && kind.origin(self.local.model(), name) == Some(Origin::File)
             && let Some(states) = backends::states_of(&patch)
         {
-            self.local.set_backend_states(&mut self.cluster.state, name, states)?;
+            let retired = self.retired_backends(&self.local.model().services[name]);
+            self.local.set_backend_states(&mut self.cluster.state, name, states, &retired)?;
             self.log_change(kind, name, "changed");
             return Ok(());
         }
         let mut body = self.editable_body(kind, name)?.clone();
+        let patch = if kind == Kind::Service { self.with_own_entries(name, patch) } else { patch };
         kind.apply_patch(&mut body, patch)?;
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;

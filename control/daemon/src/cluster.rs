@@ -140,6 +140,11 @@ impl ClusterSync {
         cluster_remotes(local).filter_map(describe).chain(self.services.service_labels()).collect()
     }
 
+    /// Whether another host, even a dead one, has an endpoint with this name.
+    pub(crate) fn has_endpoint_record(&self, name: &str) -> bool {
+        self.state.hosts.records.values().any(|it| it.endpoints_called(name).next().is_some())
+    }
+
     pub(crate) fn ignored_services(&self) -> impl Iterator<Item = (&str, &str)> {
         self.services.exclusions().iter().map(|(service, cause)| (&**service, &**cause))
     }

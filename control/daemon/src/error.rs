@@ -58,6 +58,11 @@ pub enum Error {
     #[error("the service `{service}` belongs to host `{host}` of this cluster: change it there")]
     OwnedByHost { service: String, host: String },
     #[error(
+        "the swarm decides which tasks of the service `{0}` drain: use `docker node update \
+         --availability drain`, or `docker service scale`"
+    )]
+    OwnedBySwarm(String),
+    #[error(
         "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
          cannot be modified"
     )]

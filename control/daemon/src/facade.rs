@@ -431,7 +431,10 @@ impl Daemon {
 
     /// The JSON body of a cluster-owned service with `patch` applied; `None` for any other service.
     pub fn patch_defined_service(&self, name: &str, patch: &Value) -> Result<Option<Value>, Error> {
-        self.cluster.shared().patch_defined_service(self.local.model(), name, patch)
+        let model = self.local.model();
+        self.cluster.shared().refuse_states_of_tasks(model, name, patch)?;
+        let patch = self.with_own_entries(name, patch.clone());
+        self.cluster.shared().patch_defined_service(model, name, &patch)
     }
 
     /// The catalog change that replaces a cluster-owned service's body, if its revision is still

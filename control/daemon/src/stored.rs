@@ -1,14 +1,20 @@
 //! Migrates the state directory of an earlier version, before anything else reads it.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
-use base::state_files::{CLOSED_NETWORKS, GUEST_MACS};
+use base::state_files::{
+    BACKEND_STATES, BACKEND_STATES_1, CLOSED_NETWORKS, GUEST_MACS, Unreadable,
+};
 use config::{Configuration, NetworkConfig, OUTSIDE, Outside, PortConfig};
 use model::access::Member;
 use model::objects::Model;
 use model::store::{self, State};
 use model::{GuestMacs, Stored};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::Error;
 
@@ -19,6 +25,22 @@ pub(crate) fn migrate(
 ) -> Result<(), Error> {
     close_shared_link(file, state, is_cold_start)?;
     record_guest_macs(file, state)
+}
+
+/// Format 1 is a subset of format 2. Its file stays until a state changes, for a return to 0.6.0,
+/// so it is the newer one if both exist.
+pub(crate) fn load_backend_states<T: DeserializeOwned>(
+    directory: &Path,
+) -> Result<Option<T>, Unreadable> {
+    match BACKEND_STATES_1.load(directory)? {
+        None => BACKEND_STATES.load(directory),
+        states => Ok(states),
+    }
+}
+
+pub(crate) fn store_backend_states(directory: &Path, states: &impl Serialize) -> io::Result<()> {
+    BACKEND_STATES.store(directory, states)?;
+    BACKEND_STATES_1.remove(directory)
 }
 
 /// Before 0.6.0, no file had the guests' MAC addresses, and that of a guest without an IP address

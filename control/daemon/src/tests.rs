@@ -1,6 +1,7 @@
 //! Tests of the daemon with in-memory ports, and the helpers that they share with the tests of
 //! `cluster`.
 
+mod backends;
 mod config_file;
 mod peers;
 mod persistence;

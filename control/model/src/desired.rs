@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use config::service::{BackendTarget, State};
+use config::service::Backend;
 use config::{
     Configuration, NetworkConfig, OUTSIDE, ObjectValidator, Outside, PeerConfig, PortConfig,
     Problem,
@@ -273,15 +273,16 @@ impl Desired {
         }
     }
 
-    /// Replaces the administrative state of a backend in the file's service.
-    pub fn set_backend_state(&mut self, service: &str, target: &BackendTarget, state: State) {
+    /// Replaces a backend of the file's service, or adds it.
+    pub fn put_backend(&mut self, service: &str, backend: Backend) {
         let is_named = |(origin, spec): &&mut (_, Arc<config::ServiceConfig>)| {
             *origin == Origin::File && spec.name == service
         };
         let Some((_, spec)) = self.services.iter_mut().find(is_named) else { return };
         let backends = &mut Arc::make_mut(spec).backends;
-        if let Some(backend) = backends.iter_mut().find(|backend| backend.target == *target) {
-            backend.state = state;
+        match backends.iter_mut().find(|listed| listed.target == backend.target) {
+            Some(listed) => *listed = backend,
+            None => backends.push(backend),
         }
     }
 

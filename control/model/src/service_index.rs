@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use config::service::{Backend, BackendTarget, MAX_BACKENDS};
+use config::container::has_generated_name;
+use config::service::{Backend, BackendTarget, MAX_BACKENDS, State};
 use dataplane::ids::SegmentId;
 use ipnet::IpNet;
 
@@ -64,24 +65,41 @@ impl Model {
         aliases.iter().any(|alias| self.services_with_backend(alias_key(alias)).next().is_some())
     }
 
-    /// Adds a backend for each local or remote endpoint that has an alias listed in
-    /// `spec.backends`. The new backend copies the other keys of that entry; if several of
-    /// the endpoint's aliases are listed, the endpoint's first alias wins.
-    pub(crate) fn with_selected_backends(
+    /// The local and remote endpoints that have an alias in `listed`, each with that entry. If
+    /// several of an endpoint's aliases are listed, its first alias wins.
+    pub fn selectors_in<'b>(
         &self,
         segment: SegmentId,
-        spec: &Arc<config::ServiceConfig>,
-    ) -> Arc<config::ServiceConfig> {
-        let mut alias_matches = BTreeMap::new();
-        for backend in &spec.backends {
+        listed: &'b [Backend],
+    ) -> BTreeMap<BackendTarget, &'b Backend> {
+        let mut matches = BTreeMap::new();
+        for backend in listed {
             for (name, position) in self.with_alias(segment, &backend.target) {
-                let backend_target = BackendTarget::Endpoint(name.clone());
-                let best_match = alias_matches.entry(backend_target).or_insert((position, backend));
+                let target = BackendTarget::Endpoint(name.clone());
+                let best_match = matches.entry(target).or_insert((position, backend));
                 if position < best_match.0 {
                     *best_match = (position, backend);
                 }
             }
         }
+        matches.into_iter().map(|(target, (_, selector))| (target, selector)).collect()
+    }
+
+    /// Whether a backend is a container that was taken out of service, and then removed.
+    pub fn is_retired(&self, segment: SegmentId, backend: &Backend) -> bool {
+        matches!(&backend.target, BackendTarget::Endpoint(name) if has_generated_name(name))
+            && backend.state != State::Active
+            && self.address_owner(segment, &backend.target).is_none()
+    }
+
+    /// Adds a backend for each endpoint that `spec.backends` [selects](Self::selectors_in) and does
+    /// not list. The new backend copies the other keys of its selector.
+    pub(crate) fn with_selected_backends(
+        &self,
+        segment: SegmentId,
+        spec: &Arc<config::ServiceConfig>,
+    ) -> Arc<config::ServiceConfig> {
+        let mut alias_matches = self.selectors_in(segment, &spec.backends);
         for backend in &spec.backends {
             alias_matches.remove(&backend.target);
         }
@@ -89,7 +107,7 @@ impl Model {
             return Arc::clone(spec);
         }
         let alias_backends =
-            alias_matches.into_iter().map(|(target, (_, alias))| Backend { target, ..*alias });
+            alias_matches.into_iter().map(|(target, alias)| Backend { target, ..*alias });
         let backends =
             spec.backends.iter().cloned().chain(alias_backends).take(MAX_BACKENDS).collect();
         Arc::new(config::ServiceConfig { backends, ..(**spec).clone() })

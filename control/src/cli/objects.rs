@@ -78,7 +78,7 @@ pub(super) enum Services {
     Drain {
         /// The service's name.
         name: String,
-        /// The backend, as listed in the service.
+        /// The backend, as `heddle show services` or the service lists it.
         backend: String,
     },
     /// Exit with 0 if this host can hold or announce the service's virtual IP addresses now, and
@@ -91,7 +91,7 @@ pub(super) enum Services {
     Activate {
         /// The service's name.
         name: String,
-        /// The backend, as listed in the service.
+        /// The backend, as `heddle show services` or the service lists it.
         backend: String,
     },
 }

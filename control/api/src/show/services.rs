@@ -457,6 +457,9 @@ fn backend_rows(
         if target.is_none() && !model.with_alias(segment, &backend.target).is_empty() {
             return None;
         }
+        if model.is_retired(segment, backend) {
+            return None;
+        }
         let drain_time = status.drains_since.map(|since| since_epoch().saturating_sub(since));
         let state = match backend.state {
             _ if eligibility == BackendEligibility::Rest => "drained",

@@ -44,6 +44,25 @@ impl SharedState {
         Kind::Service.apply_patch(&mut body, patch.clone()).map(|()| Some(body))
     }
 
+    /// Refuses new states for the backends of a swarm's service, which its watcher would undo.
+    pub(crate) fn refuse_states_of_tasks(
+        &self,
+        model: &Model,
+        name: &str,
+        patch: &Value,
+    ) -> Result<(), Error> {
+        let swarm = self.catalog_service(model, name).and_then(|it| it.definition.swarm.as_ref());
+        match swarm.and(crate::backends::states_of(patch)) {
+            Some(states) if !states.is_empty() => Err(Error::OwnedBySwarm(name.to_owned())),
+            _ => Ok(()),
+        }
+    }
+
+    /// The body of a cluster-owned service.
+    pub(crate) fn defined_body(&self, model: &Model, name: &str) -> Option<Value> {
+        self.catalog_service(model, name).map(DefinedService::body)
+    }
+
     pub(crate) fn service_removal(&self, model: &Model, name: &str) -> Option<CatalogChange> {
         let expected = self.catalog_service(model, name)?.definition.revision;
         Some(CatalogChange::RemoveService { name: name.to_owned(), expected })

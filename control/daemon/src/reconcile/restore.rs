@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use base::clock::since_epoch;
 use base::join_errors;
-use base::state_files::{BACKEND_STATES, CLOSED_NETWORKS, GUEST_MACS, GUESTS};
+use base::state_files::{CLOSED_NETWORKS, GUEST_MACS, GUESTS};
 use config::{Configuration, OUTSIDE, ObjectValidator};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
@@ -41,7 +41,8 @@ impl LocalState {
             swarm_addresses: SwarmAddresses::load(&file.host),
             guest_states: GUESTS.load(&file.host.state)?.unwrap_or_default(),
             guest_macs: GUEST_MACS.load(&file.host.state)?.unwrap_or_default(),
-            backend_states: BACKEND_STATES.load(&file.host.state)?.unwrap_or_default(),
+            backend_states: crate::stored::load_backend_states(&file.host.state)?
+                .unwrap_or_default(),
             closed_networks: CLOSED_NETWORKS.load(&file.host.state)?.unwrap_or_default(),
             has_unstored_guest_states: false,
             file,

@@ -95,7 +95,9 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
         });
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
-        warnings.extend(service.spec.backends.iter().filter_map(|backend| {
+        let backends = service.spec.backends.iter();
+        let backends = backends.filter(|backend| !model.is_retired(service.segment, backend));
+        warnings.extend(backends.filter_map(|backend| {
             let target = &backend.target;
             let name = &service.spec.name;
             let warning = backend_warning(model, service, target)?;

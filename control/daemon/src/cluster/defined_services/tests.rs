@@ -180,3 +180,12 @@ fn swarm_sync_keeps_newer_revisions_and_services_of_other_swarms() {
     assert_eq!(submit("swarm", 7, &json!({ "web": null })), (0, false));
     assert_eq!(submit("other", 7, &json!({})), (0, false));
 }
+
+#[test]
+fn drain_of_a_swarms_task_is_refused_with_the_swarms_own_command() {
+    let mut node = TestDaemon::new(OVERLAY_TOML);
+    apply_view(&mut node, &[swarm_service(1, &[(20, "active")])]);
+    let patch = json!({ "backends": { "10.9.0.20": { "state": "draining" } } });
+    let result = node.daemon.patch_defined_service("web", &patch);
+    std::assert_matches!(result, Err(Error::OwnedBySwarm(_)));
+}
