@@ -157,8 +157,8 @@ impl Service {
 }
 
 impl TaskSpec {
-    pub(super) fn has_container_label(&self, name: &str) -> bool {
-        self.container_spec.labels.as_ref().is_some_and(|labels| labels.contains_key(name))
+    pub(super) fn container_labels(&self) -> Option<&BTreeMap<String, String>> {
+        self.container_spec.labels.as_ref()
     }
 
     /// The time from the stop signal to SIGKILL. A negative value means that the engine waits for

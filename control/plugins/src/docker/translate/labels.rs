@@ -1,5 +1,6 @@
 //! The `heddle.*` labels of a swarm service, which are the flags of `heddle service create`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use client::objects::Keys;
@@ -8,6 +9,7 @@ use config::service::Listener;
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use crate::docker::problems::Problems;
 use crate::docker::swarm_objects::Service;
 
 const LABEL_PREFIX: &str = "heddle.";
@@ -86,4 +88,34 @@ impl Labels {
             .map_err(|problems| LabelError::Ports(base::join_errors(&problems)))?;
         Ok(Self { ports: Some(service.ports), floating, backups, keys })
     }
+}
+
+/// Reports the labels that have no effect: those of a service without a network of heddle's, and
+/// those that only its containers have.
+pub(super) fn report_ignored(
+    service: &Service,
+    name: &str,
+    has_network: bool,
+    problems: &mut Problems,
+) {
+    let own = flag_labels(service.spec.labels.as_ref());
+    for label in own.iter().filter(|_| !has_network) {
+        let cause = format!("`{label}` has no effect, because it is in no network of heddle's");
+        let fix = format!(
+            "create one with `docker network create -d heddle:swarm NETWORK`, and add it with \
+             `docker service update --network-add NETWORK {name}`"
+        );
+        problems.add_service(name, &cause, &fix);
+    }
+    for label in flag_labels(service.spec.task_template.container_labels()).difference(&own) {
+        let cause = format!("`{label}` is a label of its containers, where it has no effect");
+        problems.add_service(name, &cause, "in a stack file, move it under `deploy`");
+    }
+}
+
+/// The labels that are flags of a service.
+fn flag_labels(labels: Option<&BTreeMap<String, String>>) -> BTreeSet<&str> {
+    let is_flag = |flag| matches!(flag, "port" | "backend") || LABEL_KEYS.contains(&flag);
+    let names = labels.into_iter().flat_map(BTreeMap::keys).map(String::as_str);
+    names.filter(|name| name.strip_prefix(LABEL_PREFIX).is_some_and(is_flag)).collect()
 }

@@ -152,6 +152,7 @@ impl Translation {
             return self.keep_unchanged(&source, name, cause, fix);
         }
         let placement = Placement::of(index, &source);
+        labels::report_ignored(service, name, !placement.networks.is_empty(), &mut self.problems);
         if placement.networks.is_empty() {
             return;
         }
@@ -213,11 +214,6 @@ impl Translation {
         if labels.keys.contains_key("floating") && !has_floating {
             let cause = "it has no floating address, because it publishes no port";
             self.problems.add_service(name, cause, "publish one, or set the label `heddle.port`");
-        }
-        let is_misplaced = service.spec.task_template.has_container_label("heddle.floating");
-        if is_misplaced && labels.floating.is_empty() {
-            let cause = "`heddle.floating` is a label of its containers, where it has no effect";
-            self.problems.add_service(name, cause, "in a stack file, move it under `deploy`");
         }
     }
 

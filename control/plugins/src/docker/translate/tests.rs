@@ -326,6 +326,32 @@ fn floating_address_gets_every_published_port_and_a_bad_one_breaks_nothing_else(
 }
 
 #[test]
+fn label_without_effect_is_reported_with_its_remedy() {
+    let problems = |networks: &str, own: &Value, of_containers: &Value| {
+        let mut service = with_labels(service(networks), own.clone());
+        service["Spec"]["TaskTemplate"]["ContainerSpec"] = json!({ "Labels": of_containers });
+        Cluster::new().translate(service, &[]).problems.lines()
+    };
+    let others = json!({ "heddle.aliases": "blue", "port": "80" });
+    for (label, value) in
+        [("heddle.floating", "192.0.2.50"), ("heddle.health", "tcp"), ("heddle.port", "8080:80")]
+    {
+        let labels = json!({ label: value });
+        for (networks, own, of_containers, remedy) in [
+            ("z", &labels, &others, "--network-add NETWORK app"),
+            ("", &labels, &labels, "--network-add NETWORK app"),
+            ("b", &Value::Null, &labels, "under `deploy`"),
+        ] {
+            let lines = problems(networks, own, of_containers);
+            let is_expected = |line: &String| line.contains(label) && line.contains(remedy);
+            std::assert_matches!(&lines[..], [line] if is_expected(line));
+        }
+        assert_eq!(problems("zb", &labels, &labels), [""; 0]);
+    }
+    assert_eq!(problems("z", &Value::Null, &others), [""; 0]);
+}
+
+#[test]
 fn backend_label_adds_a_backup_to_the_tasks_and_nothing_else() {
     let labelled = |backend: &str| with_labels(service("b"), json!({ "heddle.backend": backend }));
     let stopping = [task("b", 4, "shutdown", "running")];
