@@ -73,6 +73,7 @@ fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     let Daemon { config_path, local, cluster, .. } = daemon;
     local.config().services.first()?;
     let config = &Configuration::load(config_path).ok()?;
+    daemon.check_floating_of_file(config).ok()?;
     let names: BTreeSet<_> = config.services.iter().map(|service| &service.name).collect();
     let removes_service =
         local.config().services.iter().any(|service| !names.contains(&service.name));

@@ -57,6 +57,7 @@ impl Daemon {
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
         let file = Configuration::load(&self.config_path)?;
+        self.check_floating_of_file(&file)?;
         let (host, key_exchange_port) = (file.host.clone(), file.encryption.port);
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_to_keep(local, &file);

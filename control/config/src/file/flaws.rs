@@ -1,6 +1,6 @@
 //! Finds the [flaws](crate::flaw) of a valid file, each at its line.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::{Configuration, table_list};
 use crate::document::report::{MAX_PROBLEMS, Problem};
@@ -45,7 +45,11 @@ fn setting_problems(config: &Configuration, root: &Node) -> Vec<Problem> {
         .map(|network| surroundings.network_flaw(network).or_else(|| lan_flaw(config, network)));
     let of_ports =
         config.ports.iter().map(|port| surroundings.port_flaw(port, by_name.get(&port.network)?));
-    let of_services = config.services.iter().map(|service| service.flaw());
+    let mut floating = BTreeSet::new();
+    let of_services = config
+        .services
+        .iter()
+        .map(|service| service.floating_flaw(&mut floating).or(service.flaw()));
     (of_networks.zip(tables(root, "network")))
         .chain(of_ports.zip(tables(root, "port")))
         .chain(of_services.zip(tables(root, "service")))

@@ -1,7 +1,10 @@
 //! The flaws of keys that another key defeats.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use super::Flaw;
-use crate::service::BackendTarget;
+use crate::service::{BackendTarget, MAX_FLOATING_ADDRESSES};
 use crate::{
     Io, Lan, NetworkConfig, Outside, Parent, ParentKind, PortConfig, ServiceConfig, UnknownNeighbor,
 };
@@ -95,6 +98,17 @@ impl Surroundings<'_> {
 }
 
 impl ServiceConfig {
+    /// [Claims](Self::claim_floating) the floating addresses, and returns the flaw of the first one
+    /// beyond the limit.
+    pub fn floating_flaw(&self, in_use: &mut BTreeSet<IpAddr>) -> Option<KeyFlaw> {
+        let address = *self.claim_floating(in_use).first()?;
+        let found = format!(
+            "{address}, which exceeds the limit of {MAX_FLOATING_ADDRESSES} floating addresses"
+        );
+        let advice = "let services share an address, at different ports";
+        flaw("floating", found, "an address that another service has", advice)
+    }
+
     /// The flaw of the first backend that can never be reached.
     pub fn flaw(&self) -> Option<KeyFlaw> {
         self.backends.iter().find_map(|backend| {

@@ -4,7 +4,7 @@
 //! same number, so such a port has a *mesh port* too, which is used only between hosts. That is its
 //! [`Published::port`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -16,6 +16,8 @@ use super::listener::ListenerConfig;
 use super::{HostPorts, Listener, Published, ServiceConfig, addresses_overlap, host_address};
 use crate::document::Fields;
 
+/// The most floating addresses that the services of a cluster can have together.
+pub const MAX_FLOATING_ADDRESSES: usize = 256;
 const MAX_ADDRESSES: usize = 16;
 /// The mesh ports that heddle chooses. They lie above the kernel's ephemeral ports.
 const MESH_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
@@ -156,10 +158,29 @@ impl ServiceConfig {
         })
     }
 
-    /// Removes the floating addresses, and stops publishing the ports that are only there.
-    pub fn remove_floating(&mut self) {
-        let floating = std::mem::take(&mut self.floating);
-        self.unpublish(|listener| floating.socket_of(*listener).is_some());
+    /// Adds the service's floating addresses to those in use. Returns the ones that would exceed
+    /// [`MAX_FLOATING_ADDRESSES`].
+    pub fn claim_floating(&self, in_use: &mut BTreeSet<IpAddr>) -> Vec<IpAddr> {
+        let is_refused = |address: &IpAddr| {
+            if in_use.len() < MAX_FLOATING_ADDRESSES {
+                in_use.insert(*address);
+            }
+            !in_use.contains(address)
+        };
+        self.floating.addresses.iter().copied().filter(is_refused).collect()
+    }
+
+    /// Removes some floating addresses, and stops publishing the ports that are only there.
+    pub fn remove_floating(&mut self, addresses: &[IpAddr]) {
+        let old = self.floating.clone();
+        self.unpublish(|listener| {
+            old.socket_of(*listener).is_some_and(|socket| addresses.contains(&socket.ip()))
+        });
+        self.floating.addresses.retain(|address| !addresses.contains(address));
+        let mesh_port =
+            |it: &Listener| old.socket_of(*it).and(Some((it.protocol, it.published?.port?)));
+        let mesh_ports = BTreeSet::from_iter(self.ports.iter().filter_map(mesh_port));
+        self.floating.first_ports.retain(|port, _| mesh_ports.contains(port));
     }
 
     /// Gives each port the mesh port that it has in an `old` definition, so that its connections go

@@ -26,7 +26,7 @@ use crate::units::Interval;
 pub use self::backend::{Backend, BackendTarget, BadBackendTarget, State};
 pub use self::balancing::Algorithm;
 pub use self::claims::{PortClaims, addresses_overlap, unspecified};
-pub use self::floating::{Floating, FloatingPorts};
+pub use self::floating::{Floating, FloatingPorts, MAX_FLOATING_ADDRESSES};
 pub use self::health::OnFailure;
 pub use self::listener::{Listener, Published, protocol_name};
 pub use self::payload::Payload;

@@ -1,14 +1,14 @@
 //! The cluster's part in floating addresses: which are allowed, their mesh ports, and the records
 //! that tell hosts on other LANs who holds them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use cluster::HostId;
 use cluster::floating::FloatingSettings;
 use cluster::records::Item;
-use config::ServiceConfig;
-use config::service::Listener;
+use config::service::{Listener, MAX_FLOATING_ADDRESSES};
+use config::{Configuration, Path, ServiceConfig};
 use model::objects::Model;
 use serde_json::Value;
 
@@ -87,12 +87,53 @@ impl Daemon {
         if let Some(problem) = service.refused_floating(is_allowed, expected) {
             return Err(Error::Invalid { kind: Kind::Service, problems: vec![problem] });
         }
+        self.check_floating_limit(&[&service], |name| name == service.name)?;
         let others = services.values().filter(|other| other.spec.name != service.name);
         let others = Vec::from_iter(others.flat_map(|other| published(&other.ports)));
         service.choose_mesh_ports(old.as_slice(), &others);
         body["ports"] = service.to_json()["ports"].take();
         Ok(())
     }
+
+    /// Fails if a new version of the file has more floating addresses than the cluster has left.
+    pub(crate) fn check_floating_of_file(&self, file: &Configuration) -> Result<(), Error> {
+        let old_names =
+            BTreeSet::from_iter(self.local.config().services.iter().map(|it| &*it.name));
+        let services = Vec::from_iter(file.services.iter().map(|service| &**service));
+        self.check_floating_limit(&services, |name| old_names.contains(name))
+    }
+
+    /// Fails if `new` services, in place of the replaced ones, bring an address beyond the limit.
+    fn check_floating_limit(
+        &self,
+        new: &[&ServiceConfig],
+        is_replaced: impl Fn(&str) -> bool,
+    ) -> Result<(), Error> {
+        let applied = self.local.model().services.values().map(|service| &*service.spec);
+        let defined = self.cluster.shared().catalog.services.values();
+        let current = applied.chain(defined.filter_map(|service| service.spec.as_ref().ok()));
+        let mut in_use = remaining_addresses(current, new, is_replaced);
+        let Some((key, flaw)) = new.iter().find_map(|it| it.floating_flaw(&mut in_use)) else {
+            return Ok(());
+        };
+        let problems = vec![flaw.at(Path::default().key(key))];
+        Err(Error::Invalid { kind: Kind::Service, problems })
+    }
+}
+
+/// The floating addresses of the `current` services that stay when `new` ones replace some of them.
+fn remaining_addresses<'s>(
+    current: impl Iterator<Item = &'s ServiceConfig>,
+    new: &[&ServiceConfig],
+    is_replaced: impl Fn(&str) -> bool,
+) -> BTreeSet<IpAddr> {
+    let wanted = BTreeSet::from_iter(new.iter().flat_map(|service| &service.floating.addresses));
+    let mut remaining = BTreeSet::new();
+    for service in current {
+        let stays = |address: &&IpAddr| !is_replaced(&service.name) || wanted.contains(address);
+        remaining.extend(service.floating.addresses.iter().filter(stays));
+    }
+    remaining
 }
 
 /// Places the floating addresses of a swarm's services, one service after the other. A service that
@@ -121,11 +162,12 @@ impl SwarmPlan {
     }
 
     /// Chooses the mesh ports of a service. If another has one of its ports at a floating address,
-    /// it gets no such address, and the conflict is returned.
+    /// it gets no such address. Nor does it get a new one beyond the limit. Returns why.
     pub(super) fn place(&mut self, service: &mut ServiceConfig, id: &str) -> Option<String> {
         if service.floating.addresses.is_empty() {
             return None;
         }
+        let excess = self.remove_excess(service);
         let with_id = |is_same: bool| {
             let services = self.services.values();
             services
@@ -144,14 +186,30 @@ impl SwarmPlan {
             ))
         });
         if conflict.is_some() {
-            placed.remove_floating();
+            placed.remove_floating(&service.floating.addresses);
         }
         service.clone_from(&placed);
         self.services.insert(placed.name.clone(), (Some(id.to_owned()), placed));
-        conflict
+        conflict.or(excess)
+    }
+
+    /// Removes a service's new addresses beyond the limit, and describes the first of them.
+    fn remove_excess(&self, service: &mut ServiceConfig) -> Option<String> {
+        let current = self.services.values().map(|(_, other)| other);
+        let mut in_use = remaining_addresses(current, &[service], |name| name == service.name);
+        let excess = service.claim_floating(&mut in_use);
+        let address = excess.first()?;
+        service.remove_floating(&excess);
+        Some(format!(
+            "it does not get {address}, which exceeds the limit of {MAX_FLOATING_ADDRESSES} \
+             floating addresses"
+        ))
     }
 }
 
 fn published(listeners: &[Listener]) -> impl Iterator<Item = Listener> {
     listeners.iter().copied().filter(|listener| listener.published.is_some())
 }
+
+#[cfg(test)]
+mod tests;
