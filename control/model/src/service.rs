@@ -32,6 +32,8 @@ pub struct Service {
     pub removed: Vec<(BackendTarget, Duration)>,
     /// The backends and first ports of the listeners that fail a check of their own.
     pub failing_ports: BTreeSet<(BackendTarget, u16)>,
+    /// Whether a backend on a LAN is still without its first check result or its next hop.
+    pub awaits_backends: bool,
     /// The counters of the backends, if the network can have a LAN.
     pub traffic: BackendTraffic,
 }

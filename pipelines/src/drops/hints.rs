@@ -141,7 +141,7 @@ pub fn remedy(reason: Reason) -> &'static str {
             "None: the sender retries. If it lasts for seconds, `heddle cluster status` shows the host that does not answer."
         }
         VIP_STANDBY => {
-            "None if another host holds it: the sender learns that from its announcement. `heddle status` shows why this one does not."
+            "None if another host holds it: the sender learns that from its announcement. `heddle status` shows why this one does not. A new service drops its clients until the first backend answers, and they retry."
         }
         SHARED_PROBE => "None: the other host takes the address too.",
         UNANSWERABLE => "The sender must send valid packets from an address of the network.",

@@ -63,7 +63,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     AWAITING_RECORDS = "awaiting_records", "heddle has just started, and the packet's destination or backend may be in records that have not arrived from another host yet.";
     ROGUE_DHCP = "rogue_dhcp", "A guest sent a DHCP server's message.";
     LOOP = "loop", "The port is blocked, because it forms a loop with another port.";
-    VIP_STANDBY = "vip_standby", "The packet was for a virtual IP address that this host does not hold.";
+    VIP_STANDBY = "vip_standby", "The packet was for a virtual IP address that this host does not hold, or whose backends are not known yet.";
     MTU_EXCEEDED = "mtu_exceeded", "The packet exceeds the egress port's MTU, and its sender got an ICMP error with that MTU.";
     SHARED_PROBE = "shared_probe", "Another heddle host probed for a gateway or virtual IP address that both hosts may have, and got no answer.";
     UNLISTED_SOURCE = "unlisted_source", "A peer on a routed link sent from an address outside its `subnets` and `link_address`.";

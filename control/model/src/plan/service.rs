@@ -97,13 +97,16 @@ impl Inventory {
     }
 
     /// Like [`Self::plan_health`], for backends whose ports may have checks of their own. `health`
-    /// returns whether a backend fails as a whole, and at which ports it does.
+    /// returns whether a backend fails as a whole, and at which ports it does. `awaits_backends`
+    /// returns [`Service::awaits_backends`].
     pub fn plan_port_health(
         &self,
         services: &BTreeSet<String>,
         health: impl Fn(&Service, &BackendTarget, &BackendStatus) -> Option<(bool, Vec<u16>)>,
+        awaits_backends: impl Fn(&Service) -> bool,
     ) -> Option<Plan> {
         self.change_status(services, |service| {
+            service.awaits_backends = awaits_backends(service);
             let spec = Arc::clone(&service.spec);
             for (index, backend) in spec.backends.iter().enumerate() {
                 let target = &backend.target;
@@ -227,6 +230,7 @@ impl Planner<'_> {
             backend_statuses,
             removed,
             failing_ports,
+            awaits_backends: old.is_some_and(|old| old.awaits_backends),
             traffic,
         });
         self.next.model.insert_service(Arc::clone(&service));

@@ -1,12 +1,15 @@
 //! Compiles what a network's services need for its LAN.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
 
 use model::ExternalPath;
-use model::objects::{Model, Network};
+use model::objects::{Model, Network, Service};
 use pipelines::packet::address::Address;
 use pipelines::tables::routes::Subnet;
 use pipelines::tables::services::{ExternalBackend, Lan};
+
+use super::backends::{Selection, backends};
 
 /// `None` if the network's only hosts are its endpoints.
 pub(super) fn compile(model: &Model, network: &Network) -> Option<Lan> {
@@ -15,7 +18,7 @@ pub(super) fn compile(model: &Model, network: &Network) -> Option<Lan> {
     }
     let services = || model.services_of(network.id);
     let mut backends = Vec::new();
-    let mut standby_vips = Vec::new();
+    let mut standby_vips = Vec::from_iter(starting_vips(model, network).map(Address::from));
     for service in services() {
         let other_network = service.spec.backend_network.as_ref();
         let other_segment = other_network.and_then(|name| Some(model.networks.get(name)?.id));
@@ -36,6 +39,28 @@ pub(super) fn compile(model: &Model, network: &Network) -> Option<Lan> {
     let bridge_mac = network.spec.bridge().map(|_| network.vip_mac());
     let lan = Lan::new(backends, next_hops, standby_vips, bridge_mac);
     Some(lan.with_foreign_backends(foreign_backends.collect()))
+}
+
+/// The VIPs that have no backend at any port, and may get one in a moment. Their packets are
+/// dropped as on a standby, because a client retransmits after a drop and gives up after a
+/// rejection.
+fn starting_vips(model: &Model, network: &Network) -> impl Iterator<Item = IpAddr> {
+    let services = || model.services_of(network.id);
+    let awaiting = services().filter(|service| service.awaits_backends);
+    let mut vips = BTreeSet::from_iter(awaiting.flat_map(|service| service.vips.iter().copied()));
+    for service in services() {
+        for vip in &service.vips {
+            if vips.contains(vip) && has_backend(model, service, vip.is_ipv4()) {
+                vips.remove(vip);
+            }
+        }
+    }
+    vips.into_iter()
+}
+
+fn has_backend(model: &Model, service: &Service, is_v4: bool) -> bool {
+    let selection = Selection { is_v4, has_remote: true, has_external: true };
+    service.ports.iter().any(|port| !backends(model, service, port, selection).0.is_empty())
 }
 
 fn resolved_backend(path: &ExternalPath<'_>) -> Option<ExternalBackend> {

@@ -94,9 +94,29 @@ impl BackendHealth {
 
     /// Whether the health of a backend is known.
     pub(super) fn has_result(&self, model: &Model, service: &Service, backend: &Backend) -> bool {
-        let network = service.spec.network_of_backends();
         // A state that `rise` or `fall` has yet to correct is no result.
         let is_settled = |it: &CheckReport| it.result.is_up == it.result.ailment.is_none();
+        self.has_reports(model, service, backend, is_settled)
+    }
+
+    /// Whether a service on a LAN has a backend of which nothing is known yet.
+    fn awaits_backends(&self, model: &Model, service: &Service) -> bool {
+        let is_unknown = |backend| !self.has_reports(model, service, backend, |_| true);
+        // On a named bridge, the answers to solicitations and checks go to the VIP.
+        (model.networks.get(&service.spec.network))
+            .is_some_and(|network| model.has_lan(network) && network.spec.bridge().is_none())
+            && service.spec.backends.iter().any(is_unknown)
+    }
+
+    /// Whether a backend cannot be reached, or else each of its checks has a report that `counts`.
+    fn has_reports(
+        &self,
+        model: &Model,
+        service: &Service,
+        backend: &Backend,
+        counts: impl Fn(&CheckReport) -> bool,
+    ) -> bool {
+        let network = service.spec.network_of_backends();
         match model.external_path(service, &backend.target) {
             _ if backend.state == State::Down => true,
             Some(Err(cause)) => !model.awaits_own_address(service, &cause),
@@ -104,7 +124,7 @@ impl BackendHealth {
                 self.silent_hops.contains(&(network.to_owned(), path.next_hop))
             }
             _ => (self.checks(&service.spec.name, &backend.target).iter())
-                .all(|check| check.latest.as_ref().is_some_and(is_settled)),
+                .all(|check| check.latest.as_ref().is_some_and(&counts)),
         }
     }
 
@@ -137,9 +157,12 @@ impl BackendHealth {
         services: &BTreeSet<String>,
         inventory: &Inventory,
     ) -> Option<Plan> {
-        inventory.plan_port_health(services, |service, backend, status| {
-            self.failures(inventory.objects(), service, backend, status)
-        })
+        let model = inventory.objects();
+        inventory.plan_port_health(
+            services,
+            |service, backend, status| self.failures(model, service, backend, status),
+            |service| self.awaits_backends(model, service),
+        )
     }
 
     /// Whether a backend fails as a whole, and the listeners at which it does; `None` if its status

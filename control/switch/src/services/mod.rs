@@ -124,7 +124,7 @@ impl Switch {
         Ok(has_changed)
     }
 
-    /// Sets the next hops that do not answer, for whose backends no backup waits.
+    /// Sets the next hops that do not answer, for whose backends no backup and no client waits.
     pub(crate) fn set_silent_hops(
         &mut self,
         hops: BTreeSet<(String, IpAddr)>,
@@ -133,8 +133,9 @@ impl Switch {
             return Ok(());
         }
         self.services.health.silent_hops = hops;
-        let services = self.inventory.objects().services.values().map(|service| &service.spec);
-        let names = services.filter(|spec| spec.has_backups()).map(|spec| spec.name.clone());
+        let services = self.inventory.objects().services.values();
+        let waiting = services.filter(|it| it.spec.has_backups() || it.awaits_backends);
+        let names = waiting.map(|service| service.spec.name.clone());
         let plan = self.services.health.plan_statuses(&names.collect(), &self.inventory);
         self.apply_plan_if_any(plan)
     }

@@ -232,9 +232,12 @@ fn an_unchecked_backup_waits_for_the_first_result_of_the_others() {
     let objects = masquerading("db", &format!("ports = [80]\n{backends}\n{health}"));
     let host = lan.add_host(testbed.lab(), "lb", Some(21)).unwrap();
     let network = balanced_lan::network_toml(GATEWAY, PARENT);
-    let _balancer = Balancer::start(&testbed, host, &format!("{network}{objects}"));
+    let balancer = Balancer::start(&testbed, host, &format!("{network}{objects}"));
     let (mut first_check, _) = checks.accept().unwrap();
-    assert_eq!(servers_at(&lan.far, 80), [None]);
+    wait_until("three clients are dropped", || {
+        assert_eq!(failure_at(&lan.far, vips()[0]), ErrorKind::TimedOut);
+        balancer.client.drops("vip_standby") >= 3
+    });
     first_check.write_all(b"HTTP/1.1 503 X\r\n\r\n").unwrap();
     wait_for_servers(&lan.far, 80, &[1]);
 }

@@ -223,6 +223,31 @@ fn a_backend_of_the_file_stays_drained_through_a_reload_and_a_restart() {
 }
 
 #[test]
+fn a_client_is_refused_only_once_the_backends_are_known_to_be_down() {
+    let (testbed, lan) = lan();
+    Mode::Masquerade.prepare(&lan, GATEWAY);
+    let checked_port = lan.machines[0].listen(("::", 8008));
+    let health = r#"{ check = "http", port = 8008, interval = "30s", timeout = "30s" }"#;
+    let keys = format!("ports = [80]\nbackends = [\"192.0.2.11\"]\nhealth = {health}");
+    let balancer = Balancer::on_parent(&testbed, &lan, &masquerading("web", &keys));
+    thread::scope(|scope| {
+        let (mut check, _) = checked_port.accept().unwrap();
+        let client =
+            scope.spawn(|| read_banner(&mut connect(&lan.far, (vips()[0], 80)).unwrap()).0);
+        balancer.client.wait_for_drops("vip_standby", 1);
+        check.write_all(b"HTTP/1.1 200 X\r\nContent-Length: 0\r\n\r\n").unwrap();
+        assert_eq!(client.join().unwrap(), 0);
+    });
+    // No machine has this address.
+    balancer
+        .client
+        .run("service create none --network lan --vip 192.0.2.101 --port 80 --backend 192.0.2.67");
+    wait_until("a client is refused", || {
+        failure_at(&lan.far, ip("192.0.2.101")) == ErrorKind::ConnectionRefused
+    });
+}
+
+#[test]
 fn status_names_a_vip_that_no_backend_can_serve() {
     let (testbed, lan) = lan();
     let balancer = Balancer::on_parent(&testbed, &lan, &service(vec![ip("192.0.2.11")], ""));

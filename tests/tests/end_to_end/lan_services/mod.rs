@@ -121,6 +121,12 @@ fn servers_at(client: &Container, port: u16) -> Vec<Option<usize>> {
     Vec::from_iter(BTreeSet::from_iter((0..24).map(server)))
 }
 
+/// Why a connection to port 80 of a VIP fails before its first retransmission.
+#[track_caller]
+fn failure_at(client: &Container, vip: IpAddr) -> ErrorKind {
+    client.connect_tcp((vip, 80), Duration::from_millis(200)).unwrap_err().kind()
+}
+
 #[track_caller]
 fn wait_for_servers(client: &Container, port: u16, servers: &[usize]) {
     let expected = Vec::from_iter(servers.iter().copied().map(Some));
