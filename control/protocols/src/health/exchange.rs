@@ -74,12 +74,13 @@ impl Exchange {
                 Some(expected) => compare(expected, &self.reply, has_ended),
             };
         }
-        let response = match http::Response::parse(&self.reply) {
+        let is_accepted = |status| spec.target.rule.accepts_status(status);
+        let response = match http::Response::parse(&self.reply, is_accepted) {
             Ok(Some(response)) => response,
             Ok(None) => return closed(),
             Err(_) => return Some(Err((CheckFailure::NotHttp, None))),
         };
-        if !spec.target.rule.accepts_status(response.status) {
+        if !is_accepted(response.status) {
             return Some(Err((CheckFailure::Status(response.status), None)));
         }
         let Some(expected) = expected else { return Some(Ok(())) };

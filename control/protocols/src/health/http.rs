@@ -1,6 +1,6 @@
 //! What an HTTP check needs of a response (RFC 9112), which may still be incomplete.
 
-use httparse::{EMPTY_HEADER, ParserConfig, Status, parse_chunk_size};
+use httparse::{EMPTY_HEADER, Header, ParserConfig, Status, parse_chunk_size};
 
 /// A response whose status line has arrived.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -12,24 +12,37 @@ pub(super) struct Response {
 }
 
 impl Response {
-    /// `None` until the status code has arrived.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Option<Self>, httparse::Error> {
+    /// `None` until the status code has arrived. Interim responses (RFC 9110, 15.2) are skipped,
+    /// unless their status `is_accepted`.
+    pub(super) fn parse(
+        mut bytes: &[u8],
+        is_accepted: impl Fn(u16) -> bool,
+    ) -> Result<Option<Self>, httparse::Error> {
         let mut headers = vec![EMPTY_HEADER; bytes.split(|byte| *byte == b'\n').count()];
-        let mut head = httparse::Response::new(&mut headers);
         let mut parser = ParserConfig::default();
-        let progress =
-            parser.ignore_invalid_headers_in_responses(true).parse_response(&mut head, bytes);
-        // The status decides most checks, whatever follows it.
-        let Some(status) = head.code else { return progress.map(|_| None) };
-        let Ok(Status::Complete(head_len)) = progress else {
-            return Ok(Some(Self { status, ..Self::default() }));
-        };
+        parser.ignore_invalid_headers_in_responses(true);
+        loop {
+            let mut head = httparse::Response::new(&mut headers);
+            let progress = parser.parse_response(&mut head, bytes);
+            // No HTTP follows a 101 (Switching Protocols).
+            let is_final = |status: &u16| !matches!(status, 100 | 102..200) || is_accepted(*status);
+            match (head.code.filter(is_final), progress) {
+                (None, Ok(Status::Complete(head_len))) => bytes = &bytes[head_len..],
+                (None, _) => return progress.map(|_| None),
+                (Some(status), Ok(Status::Complete(head_len))) => {
+                    return Ok(Some(Self::with_body(status, head.headers, &bytes[head_len..])));
+                }
+                // The status decides most checks, whatever follows it.
+                (Some(status), _) => return Ok(Some(Self { status, ..Self::default() })),
+            }
+        }
+    }
+
+    fn with_body(status: u16, headers: &[Header<'_>], rest: &[u8]) -> Self {
         let field = |name: &str| {
-            let header =
-                head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+            let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
             Some(String::from_utf8_lossy(header.value).to_ascii_lowercase())
         };
-        let rest = &bytes[head_len..];
         let (body, is_complete) =
             if field("transfer-encoding").is_some_and(|coding| coding.ends_with("chunked")) {
                 join_chunks(rest)
@@ -37,7 +50,7 @@ impl Response {
                 let length = field("content-length").and_then(|length| length.parse().ok());
                 (rest.to_vec(), length.is_some_and(|length: usize| rest.len() >= length))
             };
-        Ok(Some(Self { status, body, is_complete }))
+        Self { status, body, is_complete }
     }
 }
 
@@ -72,9 +85,27 @@ mod tests {
         ] {
             let expected =
                 Response { status: 200, body: expected.0.into(), is_complete: expected.1 };
-            assert_eq!(Response::parse(response.as_bytes()), Ok(Some(expected)), "{response}");
+            assert_eq!(parse(response), Ok(Some(expected)), "{response}");
         }
-        assert_eq!(Response::parse(b"HTTP/1.1 2"), Ok(None));
-        assert!(Response::parse(b"SSH-2.0-OpenSSH").is_err());
+        assert_eq!(parse("HTTP/1.1 2"), Ok(None));
+        assert!(parse("SSH-2.0-OpenSSH").is_err());
+    }
+
+    #[test]
+    fn interim_responses_are_skipped_unless_they_are_accepted() {
+        let interim = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n";
+        for length in 0..=interim.len() {
+            assert_eq!(parse(&interim[..length]), Ok(None), "{length}");
+        }
+        let response = format!("{interim}HTTP/1.1 503 Later\r\nContent-Length: 2\r\n\r\nno");
+        let expected = Response { status: 503, body: "no".into(), is_complete: true };
+        assert_eq!(parse(&response), Ok(Some(expected)));
+        let accepted = Response::parse(response.as_bytes(), |status| status == 103);
+        assert_eq!(accepted.unwrap().unwrap().status, 103);
+        assert_eq!(parse("HTTP/1.1 101 Switching\r\n\r\n").unwrap().unwrap().status, 101);
+    }
+
+    fn parse(response: &str) -> Result<Option<Response>, httparse::Error> {
+        Response::parse(response.as_bytes(), |_| false)
     }
 }
