@@ -99,7 +99,7 @@ pub(super) fn forward_request<T: Trace>(
         let client = connection.client.address;
         // A backend's port is unknown after a flush of the FDB, which must not change a connection.
         let has_snat_entry = || {
-            backend.shares_subnet(client)
+            is_reached_on_link(backend, client)
                 && client_snat::masqueraded_source(state, connection).is_some()
         };
         let is_masqueraded = (has_external_client || backend.other_segment.is_some())
@@ -156,8 +156,8 @@ fn find_again<'s>(state: &'s WorkerState, connection: &Connection) -> Option<Fou
 }
 
 /// Whether all connections of an external client, which sends from the MAC address `sender`, are
-/// masqueraded. A backend in the client's subnet, or behind the client's router, would reply without
-/// this host, unless that bridges between the two.
+/// masqueraded. A backend would reply without this host if it is behind the client's router, or if it
+/// or its router is in the client's subnet, unless this host bridges between the two.
 #[inline(always)]
 pub(crate) fn is_always_masqueraded(
     service: &Service,
@@ -169,7 +169,17 @@ pub(crate) fn is_always_masqueraded(
     service.settings().masquerade
         || backend.needs_snat
         || backend.other_segment.is_none() && backend.next_hop == sender
-        || backend.shares_subnet(client) && is_behind_ingress
+        || is_reached_on_link(backend, client) && is_behind_ingress
+}
+
+/// Whether a backend, or else its router, is on the service's LAN in one subnet with a client.
+#[inline(always)]
+fn is_reached_on_link(backend: &ExternalBackend, client: Address) -> bool {
+    if backend.subnet.contains(backend.address) {
+        backend.shares_subnet(client)
+    } else {
+        backend.other_segment.is_none() && backend.subnet.contains(client)
+    }
 }
 
 /// Updates the entry of a directly routed connection for what its backend has sent unseen. The entry
