@@ -31,7 +31,9 @@ use pipelines::tables::{
     Features, HostStack, Identity, Isolation, Limits, Port, Role, Segment, SegmentFlags, Tables,
     Unknown,
 };
-use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
+use protocols::host_stack::quota::{
+    CHECK_REPLY_LIMIT, DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT,
+};
 
 use crate::adjacency::{PeerPaths, Rerouted};
 
@@ -289,10 +291,10 @@ fn compile_gateway(model: &Model, network: &Network) -> Option<Arc<Identity>> {
 
 /// A network without a gateway has a host stack too, for the notices of other hosts.
 fn compile_host_stack(network: &Network) -> HostStack {
-    let limits = [DNS_QUERY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT].map(RateLimiter::new);
-    let [questions, rest, refusals] = limits;
-    let sender_limits = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
-    let limits = Arc::new(Limits { questions, rest, senders: sender_limits, refusals });
+    let limits = [DNS_QUERY_LIMIT, CHECK_REPLY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT];
+    let [questions, check_replies, rest, refusals] = limits.map(RateLimiter::new);
+    let senders = (0..SENDER_BUCKETS).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
+    let limits = Arc::new(Limits { questions, check_replies, rest, senders, refusals });
     HostStack { port: network.host, limits }
 }
 

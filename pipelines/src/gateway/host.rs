@@ -165,19 +165,11 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
 /// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo
 /// requests and neighbour discovery.
 fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
-    let is_stack_port = |protocol, port| {
-        matches!(protocol, protocol::TCP | protocol::UDP)
-            && (port == DNS_PORT || SNAT_PORTS.contains(&port) && from.has_health_checks())
-    };
-    if let Some(headers) = Headers::of(packet) {
-        let tuple = Ends::read(packet.data(), &headers);
-        return tuple.is_some_and(|ends| is_stack_port(headers.protocol, ends.destination.port));
+    if let Some((_, port)) = remote_and_own_port(packet) {
+        return port == DNS_PORT || is_check_port(from, port);
     }
-    if Fragment::of_any_protocol(packet).is_some() {
+    if Fragment::of_any_protocol(packet).is_some() || IcmpError::of(packet).is_some() {
         return false;
-    }
-    if let Some(error) = IcmpError::of(packet) {
-        return is_stack_port(error.inner.protocol, error.inner_tuple.source.port);
     }
     let icmp_type = layer4::<icmp::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {
@@ -185,4 +177,31 @@ fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
         protocol::ICMPV6 => icmp_type.is_none_or(|kind| kind >= 128 && kind != icmpv6::ECHO_REPLY),
         _ => false,
     }
+}
+
+/// The checked address, if a packet for the gateway may be the reply to a health check.
+pub(super) fn checked_backend(from: &Origin<'_>, packet: &Packet) -> Option<Address> {
+    let (backend, port) = remote_and_own_port(packet)?;
+    is_check_port(from, port).then_some(backend)
+}
+
+fn is_check_port(from: &Origin<'_>, port: u16) -> bool {
+    SNAT_PORTS.contains(&port) && from.has_health_checks()
+}
+
+/// The remote address and the gateway's port of a TCP or UDP packet for the gateway, or of the one
+/// that an ICMP error quotes.
+fn remote_and_own_port(packet: &Packet) -> Option<(Address, u16)> {
+    let (protocol, remote, own) = match Headers::of(packet) {
+        Some(headers) => {
+            let Ends { source, destination } = Ends::read(packet.data(), &headers)?;
+            (headers.protocol, source, destination)
+        }
+        None if Fragment::of_any_protocol(packet).is_some() => return None,
+        None => {
+            let error = IcmpError::of(packet)?;
+            (error.inner.protocol, error.inner_tuple.destination, error.inner_tuple.source)
+        }
+    };
+    matches!(protocol, protocol::TCP | protocol::UDP).then_some((remote.address, own.port))
 }

@@ -27,12 +27,14 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::nat::{snat, via_kernel};
 use crate::observe::trace::TraceEvent;
+use crate::packet::address::Address;
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::{
     HOP_LIMIT, address_to_sender, has_bad_ipv4_header, header_mut, layer3, layer4,
 };
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::snat::SnatAddress;
+use crate::tables::services::Services;
 use crate::tables::{Identity, Limits, Tables};
 
 /// Handles a frame for the gateway's MAC address: replies in place, punts it to the host stack, or
@@ -158,11 +160,17 @@ fn is_neighbor_reply(packet: &Packet) -> bool {
 
 /// Punts the packet to heddle's host stack, subject to the rate limits of the network and the
 /// sender. A repeated DNS query counts against the same limits, and is answered in place.
+///
+/// All external backends are behind one card, so their replies to health checks are exempt from the
+/// sender's limit.
 fn punt<T: Trace>(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
-    let Limits { questions: dns_limit, rest: other_limit, senders, .. } = &*host.limits;
-    let sender = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
+    let Limits { questions: dns_limit, check_replies, rest, senders, .. } = &*host.limits;
     let is_query = dns::is_query(packet);
+    let backend = if is_query { None } else { host::checked_backend(from, packet) };
+    let other_limit = if backend.is_some() { check_replies } else { rest };
+    let sender = from.id.index().checked_rem(senders.len()).map(|index| &senders[index]);
+    let sender = sender.filter(|_| !backend.is_some_and(|backend| is_external(from, backend)));
     let is_light = sender.is_some_and(|sender| sender.load.count(is_query, state.now));
     let is_admitted = if is_query {
         sender.is_none_or(|sender| sender.load.admits_query(state.now))
@@ -179,6 +187,13 @@ fn punt<T: Trace>(state: &mut WorkerState, from: &Origin<'_>, packet: &mut Packe
         return Verdict::Reply(Egress { port: from.id, segment: from.segment });
     }
     Verdict::Punt(host.port)
+}
+
+/// Whether an address on the network's LAN is a backend, of any network's service.
+fn is_external(from: &Origin<'_>, backend: Address) -> bool {
+    from.services.and_then(Services::lan).is_some_and(|lan| {
+        lan.backend(backend).is_some() || lan.served_segments(backend).next().is_some()
+    })
 }
 
 /// Rewrites a request to the gateway into its reply. Returns `None`, and changes nothing, for any

@@ -61,6 +61,8 @@ pub struct HostStack {
 pub struct Limits {
     /// The limit for DNS queries.
     pub questions: RateLimiter,
+    /// The limit for packets to the source ports of health checks.
+    pub check_replies: RateLimiter,
     /// The limit for all other punted packets.
     pub rest: RateLimiter,
     /// Per-sender punt limits, so that one sender cannot use up the network's limit `rest`. They

@@ -494,8 +494,10 @@ fn default_tables() -> Tables {
             tables.add_mac(segment, mac(number), port);
         }
         let row = tables.segment_mut(segment);
-        let [rest, questions, refusals] = [PUNTS_PER_SECOND; 3].map(RateLimiter::new);
-        let limits = tables::Limits { questions, rest, senders: Box::default(), refusals };
+        let [questions, check_replies, rest, refusals] =
+            [PUNTS_PER_SECOND; 4].map(RateLimiter::new);
+        let limits =
+            tables::Limits { questions, check_replies, rest, senders: Box::default(), refusals };
         row.host = Some(tables::HostStack { port: HOST_STACK, limits: Arc::new(limits) });
         (row.gateway, row.ageing) = (gateway.clone(), AGEING_SECONDS.try_into().unwrap());
         Arc::make_mut(&mut row.members).push(port);

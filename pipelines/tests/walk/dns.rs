@@ -89,8 +89,8 @@ fn a_long_expired_or_invalidated_response_is_not_repeated() {
 
 #[test]
 fn repeated_queries_count_against_the_rate_limit() {
-    let [questions, rest, refusals] = [10; 3].map(RateLimiter::new);
-    let limits = Arc::new(Limits { questions, rest, senders: [].into(), refusals });
+    let [questions, check_replies, rest, refusals] = [10; 4].map(RateLimiter::new);
+    let limits = Arc::new(Limits { questions, check_replies, rest, senders: [].into(), refusals });
     let mut bench = Bench::new();
     bench.change(|tables| tables.segment_mut(SECURED).host.as_mut().unwrap().limits = limits);
     store(&mut bench, false, b"00answer");

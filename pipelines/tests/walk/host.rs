@@ -148,9 +148,10 @@ fn packet_routed_between_networks_by_the_kernel_is_dropped() {
 
 #[test]
 fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
-    let [questions, rest, refusals] = [100; 3].map(RateLimiter::new);
+    let [questions, check_replies, rest, refusals] = [100; 4].map(RateLimiter::new);
     let sender_limits = [50, 50].map(RateLimiter::new).into();
-    let limits = Arc::new(Limits { questions, rest, senders: sender_limits, refusals });
+    let limits =
+        Arc::new(Limits { questions, check_replies, rest, senders: sender_limits, refusals });
     let mut bench = bench();
     bench.change(|tables| tables.segment_mut(SECURED).host.as_mut().unwrap().limits = limits);
     let mut count_punts = |port: u8| -> usize {

@@ -1,7 +1,7 @@
 //! Load balancing for clients and backends on a LAN, which is behind one learning port.
 
-use pipelines::tables::Features;
 use pipelines::tables::services::{ExternalBackend, Lan, Listener};
+use pipelines::tables::{Features, Limits};
 use proptest::prelude::*;
 
 use crate::cache::{Step, cache_hits, compare_cached};
@@ -25,12 +25,21 @@ enum Mode {
 }
 
 fn put_service(tables: &mut Tables, mode: Mode, is_standby: bool) {
-    let backend = Backend { socket: socket(MACHINE), mac: MACHINE_MAC, weight: 1 };
+    put_machine(tables, (MACHINE, MACHINE_MAC), mode, is_standby);
+}
+
+fn put_machine(
+    tables: &mut Tables,
+    (address, next_hop): ((IpAddr, u16), MacAddr),
+    mode: Mode,
+    is_standby: bool,
+) {
+    let backend = Backend { socket: socket(address), mac: next_hop, weight: 1 };
     let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(TCP) };
     let service = Service::new(vec![backend], settings);
     let listener = Listener { protocol: TCP, socket: socket(VIP) };
     let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()));
-    let machine = ExternalBackend::new(MACHINE.0.into(), MACHINE_MAC, subnet);
+    let machine = ExternalBackend::new(address.0.into(), next_hop, subnet);
     let standby_vips = Vec::from_iter(is_standby.then_some(VIP.0.into()));
     let lan = Lan::new(vec![machine], vec![MACHINE.0.into()], standby_vips, None);
     let service = Arc::new(service.with_direct_routing(mode == Mode::Direct));
@@ -72,6 +81,37 @@ fn reply_returns_to_the_router_of_the_last_request() {
         assert_eq!(forwarded, reply([GATEWAY, router], VIP));
     }
     bench.assert_no_allocation(card(), &from_client(ACK), 67);
+}
+
+#[test]
+fn client_on_the_lan_is_masqueraded_for_a_machine_behind_the_router() {
+    let (far_machine, neighbor) = ((ip("203.0.113.8"), 80), (ip("10.0.9.67"), CLIENT.1));
+    let mut bench =
+        Bench::with(|tables| put_machine(tables, (far_machine, ROUTER), Mode::Dnat, false));
+    let router = (ROUTER, [10, 0, 9, 254]);
+    bench.send(card(), &arp(ArpOperation::REQUEST, ROUTER, router, router.1));
+    let frame = |macs, ends| segment(macs, ends, Some(ACK), 7);
+    let request = bench.send(card(), &frame([mac(67), GATEWAY], [neighbor, VIP])).only(card());
+    assert_eq!(request, frame([GATEWAY, ROUTER], [MASQUERADED, far_machine]));
+    let reply = bench.send(card(), &frame([ROUTER, GATEWAY], [far_machine, MASQUERADED]));
+    assert_eq!(reply.only(card()), frame([GATEWAY, mac(67)], [VIP, neighbor]));
+}
+
+#[test]
+fn replies_to_checks_pass_a_card_that_is_over_its_punt_limit() {
+    let mut bench = balancer(Mode::Dnat);
+    let [questions, check_replies, rest, refusals] = [100, 670, 100, 100].map(RateLimiter::new);
+    let senders = [RateLimiter::new(50)].into();
+    let limits = Arc::new(Limits { questions, check_replies, rest, senders, refusals });
+    bench.change(|tables| tables.segment_mut(LEARNING).host.as_mut().unwrap().limits = limits);
+    let mut count_punts = |source, port| -> usize {
+        let ends = [source, (MASQUERADED.0, port)];
+        let frame = segment([MACHINE_MAC, GATEWAY], ends, Some(SYN | ACK), 0);
+        (0..100).map(|_| bench.send(card(), &frame).punted).sum()
+    };
+    let stranger = (ip("10.0.9.67"), 80);
+    let flood = [count_punts(stranger, 62_000), count_punts(MACHINE, 67)];
+    assert_eq!((flood, count_punts(MACHINE, 62_000)), ([5, 0], 62));
 }
 
 #[test]

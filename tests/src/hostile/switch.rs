@@ -425,9 +425,14 @@ fn build_tables() -> Tables {
     for (segment, members) in (1..).zip(member_ports) {
         let members = Arc::new(members.into_iter().map(PortId).collect());
         let gateway = gateway.clone().filter(|_| segment != 3);
-        let [rest, questions, refusals] = [67; 3].map(RateLimiter::new);
-        let limits =
-            Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
+        let [questions, check_replies, rest, refusals] = [67; 4].map(RateLimiter::new);
+        let limits = Arc::new(tables::Limits {
+            questions,
+            check_replies,
+            rest,
+            senders: Box::default(),
+            refusals,
+        });
         let host_stack = Some(tables::HostStack { port: PortId(PORT_COUNT), limits });
         *tables.segments.row_mut(segment) =
             Segment { gateway, ageing: 10, host: host_stack, members, ..Segment::default() };

@@ -49,7 +49,7 @@ pub(super) struct Network {
     config: GatewayConfig,
     counters: Arc<Counters>,
     quotas: Quotas,
-    /// The smoltcp stack, created on the first packet because it takes 70 KiB (330 KiB with full
+    /// The smoltcp stack, created on the first packet because it takes 90 KiB (350 KiB with full
     /// reassembly buffers) and most networks never need it.
     ip_stack: Option<Box<IpStack>>,
     pub(super) probes: Probes,
@@ -130,7 +130,12 @@ impl Network {
     ) -> Result<(), Reason> {
         let is_checked = |address| self.probes.is_external_target(address);
         let info = filter::classify(&self.config, frame, is_checked).ok_or(drops::UNANSWERABLE)?;
-        if !self.quotas.try_admit(info.class, sender, now) {
+        let class = if self.probes.expects(&info) { Class::CheckReply } else { info.class };
+        let is_admitted = self.quotas.try_admit(class, sender, now);
+        if class == Class::CheckReply {
+            self.probes.count_reply(is_admitted);
+        }
+        if !is_admitted {
             return Err(drops::PUNT_LIMIT);
         }
         let dns_addresses = self.dns_addresses(&info, output);

@@ -73,8 +73,10 @@ impl StackOutput {
         std::mem::take(&mut self.has_sent)
     }
 
+    /// Whether a frame that can wait may be sent. Half of the ring is left to the TCP/IP stacks, whose
+    /// frames are dropped if it is full.
     pub(super) fn ring_has_space(&self) -> bool {
-        !self.ring.is_full()
+        self.ring.slots() > self.ring.buffer().capacity() / 2
     }
 
     /// Whether the worker has dequeued every message from the ring.

@@ -19,13 +19,15 @@ pub(super) enum Class {
     Udp,
     /// UDP to port 53.
     DnsQuery,
+    /// TCP, UDP and ICMP that belongs to a health check in progress.
+    CheckReply,
     Other,
 }
 
 /// One rate limiter per class, so that a flood of one class cannot starve the others.
 #[derive(Debug)]
 pub(super) struct Quotas {
-    classes: [RateLimiter; 7],
+    classes: [RateLimiter; 8],
     senders: BTreeMap<PortId, LoadMeter>,
 }
 
@@ -38,9 +40,11 @@ impl Quotas {
         let icmp = 500;
         let tcp = 2000;
         let udp = 1000;
+        // Below the workers' limit, because checks see only the drops here.
+        let check_reply = CHECK_REPLY_LIMIT / 2;
         let other = 50;
         // In the order of `Class`.
-        let rates = [neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other];
+        let rates = [neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, check_reply, other];
         Self { classes: rates.map(RateLimiter::new), senders: BTreeMap::new() }
     }
 
@@ -63,3 +67,7 @@ pub const SENDER_LIMIT: u64 = 1600;
 /// The DNS queries per second that the host stack accepts in addition to [`HOST_STACK_LIMIT`],
 /// since they are cheap to relay.
 pub const DNS_QUERY_LIMIT: u64 = 100_000;
+
+/// The packets per second that workers punt to the source ports of health checks, in addition to
+/// [`HOST_STACK_LIMIT`]. Only those of a check in progress get more than their class's quota.
+pub const CHECK_REPLY_LIMIT: u64 = 40_000;

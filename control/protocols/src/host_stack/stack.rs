@@ -180,7 +180,12 @@ impl Stack {
         while let Ok(command) = self.commands.try_recv() {
             has_work = true;
             match command {
-                Command::Join(port, config, counters) => self.join(port, config, counters),
+                Command::Join(port, config, counters) => {
+                    if let Some(network) = self.networks.get_mut(&port) {
+                        network.abort_health_checks(&mut self.output, now);
+                    }
+                    self.join(port, config, counters);
+                }
                 Command::Leave(port, reply_sender) => {
                     // Drain the punt rings first, so that this network's packets cannot reach a
                     // later network that reuses its port ID.
@@ -205,6 +210,9 @@ impl Stack {
                 Command::Drain(_waiter) => self.take_all_punted(now),
                 Command::Pause(ledger, paused_sender, resume_receiver) => {
                     self.take_all_punted(now);
+                    for network in self.networks.values_mut() {
+                        network.abort_health_checks(&mut self.output, now);
+                    }
                     self.send_dns_responses(now);
                     self.outbox.send(&mut self.output);
                     self.output.pool.leave(&ledger);

@@ -9,6 +9,8 @@ use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::{icmp, tcp, udp};
 use smoltcp::wire::{IpAddress, IpListenEndpoint};
 
+use super::super::filter::FrameInfo;
+use super::super::quota::Class;
 use super::IpStack;
 use crate::health::{CheckFailure, CheckSpec, Exchange, Failure};
 
@@ -19,6 +21,8 @@ const BUFFER_BYTES: usize = 4096;
 pub(super) struct Probe {
     socket: SocketHandle,
     transport: Transport,
+    source: SocketAddr,
+    target: SocketAddr,
     pub(super) deadline: Duration,
     /// Whether the result is known, and only the connection remains to be closed.
     pub(super) has_result: bool,
@@ -34,7 +38,7 @@ enum Transport {
 impl Probe {
     pub(super) fn start(
         spec: &CheckSpec,
-        from: SocketAddr,
+        source: SocketAddr,
         stack: &mut IpStack,
         now: Duration,
     ) -> Self {
@@ -48,7 +52,7 @@ impl Probe {
             };
         }
         let to = (IpAddress::from(target.at.ip()), target.at.port());
-        let from = IpListenEndpoint { addr: Some(from.ip().into()), port: from.port() };
+        let from = IpListenEndpoint { addr: Some(source.ip().into()), port: source.port() };
         let (socket, transport) = if target.rule.check == Check::Udp {
             let request =
                 spec.target.rule.request.as_ref().map(Payload::to_bytes).unwrap_or_default();
@@ -58,13 +62,28 @@ impl Probe {
             let new_buffer = || tcp::SocketBuffer::new(vec![0; BUFFER_BYTES]);
             let mut socket = tcp::Socket::new(new_buffer(), new_buffer());
             socket.set_nagle_enabled(false);
+            // The socket is removed in TIME-WAIT, before a delayed ACK would leave.
+            socket.set_ack_delay(None);
             // This cannot fail: the target is a unicast address, and the source port is not zero.
             let result = socket.connect(interface.context(), to, from);
             debug_assert!(result.is_ok(), "{result:?}");
             (sockets.add(socket), Transport::Tcp(None))
         };
         let deadline = now.saturating_add(target.rule.timeout.duration());
-        Self { socket, transport, deadline, has_result: false }
+        Self { socket, transport, source, target: target.at, deadline, has_result: false }
+    }
+
+    /// Whether a frame is from this check's connection, or may be the ICMP error for its datagram.
+    pub(super) fn expects(&self, frame: &FrameInfo<'_>) -> bool {
+        match (frame.class, &self.transport) {
+            (Class::Tcp, Transport::Tcp(_)) | (Class::Udp, Transport::Udp(_)) => {
+                frame.socket_addresses() == Some([self.target, self.source])
+            }
+            (Class::Icmp, Transport::Udp(_)) => {
+                frame.addresses == Some([self.target.ip(), self.source.ip()])
+            }
+            _ => false,
+        }
     }
 
     /// Goes on with the check, and returns its result once that is known.
@@ -123,6 +142,18 @@ impl Probe {
         self.has_result
             && matches!(self.transport, Transport::Tcp(_))
             && sockets.get::<tcp::Socket<'_>>(self.socket).is_active()
+    }
+
+    /// Resets the connection if the backend may still have it open, and returns whether it does. The
+    /// stack has to send before the sockets are removed.
+    pub(super) fn abort(&self, sockets: &mut SocketSet<'static>) -> bool {
+        let Transport::Tcp(_) = self.transport else { return false };
+        let socket = sockets.get_mut::<tcp::Socket<'_>>(self.socket);
+        let is_active = socket.is_active();
+        if is_active {
+            socket.abort();
+        }
+        is_active
     }
 
     pub(super) fn remove_sockets(&self, sockets: &mut SocketSet<'static>) {

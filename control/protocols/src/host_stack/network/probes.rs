@@ -6,15 +6,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use config::Check;
+use dataplane::drops::HANDOFF_FULL;
+use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
 use ipnet::IpNet;
 use pipelines::drops::PUNT_LIMIT;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 use smoltcp::iface::SocketSet;
+use smoltcp::time::Instant;
 
 use super::super::Counters;
+use super::super::filter::FrameInfo;
 use super::super::neighbor_hint::neighbor_hint;
-use super::super::phy::StackOutput;
+use super::super::phy::{Phy, StackOutput};
 use super::probe::Probe;
 use super::{IpStack, Network, to_smoltcp_time};
 use crate::deadlines::Deadlines;
@@ -22,19 +26,22 @@ use crate::health::{
     CheckFailure, CheckPaths, CheckReport, CheckResult, CheckResults, CheckSpec, Failure,
     InitialState, RiseFall, ServiceChecks, Target,
 };
-use crate::host_stack::quota::HOST_STACK_LIMIT;
+use crate::host_stack::quota::{Class, HOST_STACK_LIMIT};
 
 /// The maximum number of concurrent health probes; further probes wait. The same limit applies
 /// separately to closing connections.
 const MAX_OPEN_PROBES: usize = 128;
+/// The least mean time between two checks. With ten replies each, they stay within their quota.
+const CHECK_PAUSE: Duration = Duration::from_micros(500);
+/// How much unused time a burst of checks may make up for.
+const MAX_CATCH_UP: Duration = Duration::from_millis(50);
 /// The number of source ports for health checks, taken from the start of [`SNAT_PORTS`]. It is
 /// prime, so that with any interval a target sees every port before one repeats.
 const SOURCE_PORT_COUNT: u16 = 4_093;
 /// A TCP check takes its source port from the time of day, in these steps. A port then repeats only
 /// after a backend's TIME-WAIT of 60 s, also if another process has used it.
 const SOURCE_PORT_STEP: Duration = Duration::from_millis(20);
-/// The time between the first checks of provisional targets, whose replies must not exceed the rate
-/// limits.
+/// The time between the first checks of provisional targets.
 const FIRST_CHECK_PAUSE: Duration = Duration::from_millis(4);
 
 /// The backends of a service to check. Replaces the service's previous set.
@@ -71,6 +78,11 @@ pub(in crate::host_stack) struct Probes {
     open_probes: Vec<OpenProbe>,
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
+    /// The number of frames that open probes have expected, and of those above their quota.
+    reply_count: u64,
+    dropped_replies: u64,
+    /// No check starts before this time.
+    next_start: Duration,
     results: CheckResults,
     last_backend_id: u32,
     /// When the latest provisional target is first checked.
@@ -90,6 +102,8 @@ struct CheckedBackend {
 struct OpenProbe {
     backend_id: u32,
     probe: Probe,
+    /// Puts the next hop into the stack's neighbour cache.
+    neighbor_hint: Option<Vec<u8>>,
     started_at: Duration,
     load_at_start: PuntLoad,
 }
@@ -105,8 +119,12 @@ struct SourcePorts {
 /// A snapshot of the network's punt counters.
 #[derive(Clone, Copy)]
 struct PuntLoad {
+    /// Without DNS queries and the replies to checks, which have their own limits.
     received: u64,
+    /// The drops by any quota.
     dropped: u64,
+    /// The drops of replies to checks, and of frames for the worker.
+    own_drops: u64,
 }
 
 impl Network {
@@ -118,6 +136,19 @@ impl Network {
         self.probes = Probes { open_probes: Vec::new(), ..previous.probes };
     }
 
+    /// Ends the open probes without a result, before their TCP/IP stack goes.
+    pub(in crate::host_stack) fn abort_health_checks(
+        &mut self,
+        output: &mut StackOutput,
+        now: Nanos,
+    ) {
+        let open_probes = std::mem::take(&mut self.probes.open_probes);
+        if let Some(ip_stack) = &mut self.ip_stack {
+            let mut phy = output.phy(self.port, &self.config, &self.counters);
+            ip_stack.send_and_remove(&open_probes, &mut phy, to_smoltcp_time(now));
+        }
+    }
+
     /// Starts due checks and collects results. Returns whether there was any work.
     pub(super) fn run_health_checks(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
         let time = Duration::from(now);
@@ -127,40 +158,62 @@ impl Network {
         }
         let time_of_day = if output.has_random_seeds { base::clock::since_epoch() } else { time };
         let probes = &mut self.probes;
-        let load = PuntLoad::from_counters(&self.counters);
+        let load = PuntLoad::from_counters(&self.counters, probes);
         let due_backends = probes.take_due_backends(time, &self.config.addresses);
-        let mut phy = output.phy(self.port, &self.config, &self.counters);
-        let ip_stack =
-            self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, instant));
-        let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
-            let CheckSpec { target, path, .. } = &probes.backends.get(backend)?.spec;
-            // A UDP endpoint need not reply, so it must at least answer ARP or ND: do not prime the
-            // neighbour cache for it.
-            let endpoint = (target.rule.check != Check::Udp).then_some(target.at.ip());
-            let next_hop = path.map(|path| path.next_hop).or(endpoint)?;
-            neighbor_hint((target.mac, next_hop), (self.config.mac, *local))
-        };
-        let hints: Vec<_> = due_backends.iter().filter_map(build_neighbor_hint).collect();
-        for hint in &hints {
-            ip_stack.deliver(hint, &mut phy, instant);
-        }
+        let ip_stack = self.ip_stack.get_or_insert_with(|| {
+            let mut phy = output.phy(self.port, &self.config, &self.counters);
+            IpStack::new(&self.config, &mut phy, instant)
+        });
         for (backend_id, local) in due_backends {
             let Some(CheckedBackend { spec, .. }) = probes.backends.get(&backend_id) else {
                 continue;
             };
+            let neighbor_hint = next_hop_hint(spec, (self.config.mac, local));
+            if let Some(hint) = &neighbor_hint {
+                let mut phy = output.phy(self.port, &self.config, &self.counters);
+                ip_stack.deliver(hint, &mut phy, instant);
+            }
             let source = (local, probes.source_ports.take(&spec.target, time_of_day)).into();
             let probe = Probe::start(spec, source, ip_stack, time);
             probes.open_probes.push(OpenProbe {
                 backend_id,
                 probe,
+                neighbor_hint,
                 started_at: time,
                 load_at_start: load,
             });
         }
-        probes.poll(&mut ip_stack.sockets, time, load);
-        ip_stack.send(&mut phy, instant);
+        let finished = probes.poll(&mut ip_stack.sockets, time, load);
+        let mut phy = output.phy(self.port, &self.config, &self.counters);
+        ip_stack.send_and_remove(&finished, &mut phy, instant);
         true
     }
+}
+
+impl IpStack {
+    /// Sends the output of all sockets, with resets for the `finished` probes whose connections are
+    /// still open, and removes the sockets of those probes.
+    fn send_and_remove<'a>(&mut self, finished: &'a [OpenProbe], phy: &mut Phy<'a>, now: Instant) {
+        for OpenProbe { probe, neighbor_hint, .. } in finished {
+            if probe.abort(&mut self.sockets)
+                && let Some(hint) = neighbor_hint
+            {
+                self.deliver(hint, phy, now);
+            }
+        }
+        self.send(phy, now);
+        finished.iter().for_each(|open| open.probe.remove_sockets(&mut self.sockets));
+    }
+}
+
+/// `None` for a UDP endpoint, which need not reply, and so must at least answer ARP or ND.
+fn next_hop_hint(
+    CheckSpec { target, path, .. }: &CheckSpec,
+    gateway: (MacAddr, IpAddr),
+) -> Option<Vec<u8>> {
+    let endpoint = (target.rule.check != Check::Udp).then_some(target.at.ip());
+    let next_hop = path.map(|path| path.next_hop).or(endpoint)?;
+    neighbor_hint((target.mac, next_hop), gateway)
 }
 
 impl Probes {
@@ -207,8 +260,20 @@ impl Probes {
         self.external_targets.contains_key(&address)
     }
 
+    /// Whether a frame is the reply to an open probe.
+    pub(super) fn expects(&self, frame: &FrameInfo<'_>) -> bool {
+        frame.class != Class::DnsQuery
+            && self.open_probes.iter().any(|open| open.probe.expects(frame))
+    }
+
+    pub(super) fn count_reply(&mut self, is_admitted: bool) {
+        self.reply_count += 1;
+        self.dropped_replies += u64::from(!is_admitted);
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let next_check = self.timers.earliest().filter(|_| self.free_slots() > 0);
+        let next_check = next_check.map(|due| due.max(self.next_start));
         self.open_probes.iter().map(|open| open.probe.deadline).chain(next_check).min()
     }
 
@@ -227,9 +292,11 @@ impl Probes {
         let mut due_backends = Vec::new();
         let free_slots = self.free_slots();
         while due_backends.len() < free_slots
+            && self.next_start <= now
             && let Some(number) = self.timers.pop_expired(now)
         {
             let Some(backend) = self.backends.get_mut(&number) else { continue };
+            self.next_start = self.next_start.max(now.saturating_sub(MAX_CATCH_UP)) + CHECK_PAUSE;
             backend.state.ask(now);
             self.timers.set(number, Some(backend.state.due()));
             let address = backend.spec.target.at.ip();
@@ -240,35 +307,38 @@ impl Probes {
         due_backends
     }
 
-    /// Collects the results of open probes, and removes finished ones.
-    fn poll(&mut self, sockets: &mut SocketSet<'static>, now: Duration, load: PuntLoad) {
+    /// Collects the results of open probes, and takes out the finished ones.
+    fn poll(
+        &mut self,
+        sockets: &mut SocketSet<'static>,
+        now: Duration,
+        load: PuntLoad,
+    ) -> Vec<OpenProbe> {
         self.has_input = false;
         let mut closing_count = 0;
-        self.open_probes.retain_mut(
-            |OpenProbe { backend_id, probe, started_at, load_at_start }| {
-                if let Some(backend) =
-                    self.backends.get_mut(backend_id).filter(|_| !probe.has_result)
-                {
-                    let Some(outcome) = probe.poll(&backend.spec, sockets, now) else {
-                        return true;
-                    };
-                    let is_inconclusive = matches!(outcome, Err((CheckFailure::Silent, _)))
-                        && load.may_have_dropped_reply(*load_at_start, now - *started_at);
-                    if !is_inconclusive {
-                        backend.record_outcome(outcome, &self.results);
-                    }
-                    probe.close(sockets, now);
+        let is_finished = |open: &mut OpenProbe| {
+            let OpenProbe { backend_id, probe, started_at, load_at_start, .. } = open;
+            if let Some(backend) = self.backends.get_mut(backend_id).filter(|_| !probe.has_result) {
+                let Some(outcome) = probe.poll(&backend.spec, sockets, now) else { return false };
+                let is_inconclusive = outcome.is_err()
+                    && now >= probe.deadline
+                    && load.may_have_dropped_reply(
+                        &backend.spec,
+                        *load_at_start,
+                        now - *started_at,
+                    );
+                if !is_inconclusive {
+                    backend.record_outcome(outcome, &self.results);
                 }
-                let is_open = probe.is_closing(sockets)
-                    && now < probe.deadline
-                    && closing_count < MAX_OPEN_PROBES;
-                closing_count += usize::from(is_open);
-                if !is_open {
-                    probe.remove_sockets(sockets);
-                }
-                is_open
-            },
-        );
+                probe.close(sockets, now);
+            }
+            let is_open = probe.is_closing(sockets)
+                && now < probe.deadline
+                && closing_count < MAX_OPEN_PROBES;
+            closing_count += usize::from(is_open);
+            !is_open
+        };
+        self.open_probes.extract_if(.., is_finished).collect()
     }
 }
 
@@ -307,19 +377,29 @@ impl CheckedBackend {
 }
 
 impl PuntLoad {
-    fn from_counters(counters: &Counters) -> Self {
-        let dropped = counters.drops.of(PUNT_LIMIT).read();
-        // Leave out DNS queries, which have a separate rate limit.
-        let received = counters.received.read().saturating_sub(counters.questions.read());
-        Self { received, dropped }
+    fn from_counters(counters: &Counters, probes: &Probes) -> Self {
+        let separate = counters.questions.read() + probes.reply_count;
+        Self {
+            received: counters.received.read().saturating_sub(separate),
+            dropped: counters.drops.of(PUNT_LIMIT).read(),
+            own_drops: counters.drops.of(HANDOFF_FULL).read() + probes.dropped_replies,
+        }
     }
 
-    /// Whether enough packets were punted since `earlier_load` that the rate limits may have
-    /// dropped a probe's reply.
-    fn may_have_dropped_reply(self, earlier_load: Self, elapsed: Duration) -> bool {
+    /// Whether a packet of a check may have been dropped since `earlier_load`. An endpoint's replies
+    /// share its limit with its other packets. Those of an external backend share none with the rest
+    /// of its LAN, whose floods therefore hide no failure.
+    fn may_have_dropped_reply(
+        self,
+        spec: &CheckSpec,
+        earlier_load: Self,
+        elapsed: Duration,
+    ) -> bool {
         // Nine tenths of the workers' punt limit.
         let max_punts = u128::from(HOST_STACK_LIMIT) * elapsed.as_millis() * 9 / 10_000;
         let received = self.received.saturating_sub(earlier_load.received);
-        self.dropped > earlier_load.dropped || u128::from(received) > max_punts
+        self.own_drops > earlier_load.own_drops
+            || spec.path.is_none() && self.dropped > earlier_load.dropped
+            || u128::from(received) > max_punts
     }
 }
