@@ -1,5 +1,7 @@
 //! Adds connections: chooses a port that makes both tuples unique, and a slot.
 
+use std::cmp::Reverse;
+
 use dataplane::sync::{Ordering, fence};
 use dataplane::time::Tick;
 use dataplane::wire::protocol;
@@ -7,6 +9,7 @@ use dataplane::wire::protocol;
 use super::hash::{Hash, Kind};
 use super::layout::{SIDE_INDEX_POSITION, SIDE_SOURCE_PORT};
 use super::snat::FIRST_EPHEMERAL_PORT;
+use super::state::Evictable;
 use super::{Connection, Found, Lookup, Slot, State, Table, probe};
 
 /// The lowest port that needs no privilege (`net.ipv4.ip_unprivileged_port_start`).
@@ -214,7 +217,9 @@ impl Table {
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
     }
 
-    /// The oldest entry of the lowest rank, so that a handshake has time to complete in a flood.
+    /// A closed entry, or else one of the kind that has most slots in the two buckets, so that a
+    /// flood evicts its own entries. Of those it is the oldest, so that a handshake has time to
+    /// complete in a SYN flood.
     #[cold]
     fn find_victim(
         &self,
@@ -223,9 +228,15 @@ impl Table {
         now: Tick,
     ) -> Option<(Slot, State)> {
         let slots = || self.buckets_of(hash).into_iter().flat_map(|bucket| self.slots_of(bucket));
+        let mut counts = [0_u8; Evictable::COUNT];
+        for kind in slots().filter_map(|(_, state)| state.evictable()) {
+            counts[kind as usize] += 1;
+        }
         // Among entries of the same second, the tags make the choice random.
         let ranked_slots = slots().filter_map(|slot @ (_, state)| {
-            Some(((state.eviction_order(now)?, state.tag() ^ hash.tag()), slot))
+            let (is_open, seconds_left) = state.eviction_order(now)?;
+            let count = Reverse(counts[state.evictable()? as usize]);
+            Some(((is_open, count, seconds_left, state.tag() ^ hash.tag()), slot))
         });
         ranked_slots.min_by_key(|(order, _)| *order).map(|(_, slot)| slot).or_else(|| {
             let is_dispensable = is_dispensable?;

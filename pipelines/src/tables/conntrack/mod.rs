@@ -294,7 +294,7 @@ impl Table {
     pub fn occupancy(&self, now: Tick) -> [usize; 2] {
         let states = self.slots().map(|(_, state)| state).filter(|state| state.is_alive(now));
         states.fold([0, 0], |[live, evictable], state| {
-            [live + 1, evictable + usize::from(state.eviction_rank().is_some())]
+            [live + 1, evictable + usize::from(state.evictable().is_some())]
         })
     }
 

@@ -69,7 +69,7 @@ pub(super) fn record_phase(state: State, event: Event) {
     let phase = state.phase();
     IS_FIRST_SYN_ACK
         .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::SynAck));
-    let is_established = phase == Phase::Open && state.eviction_rank().is_none();
+    let is_established = phase == Phase::Open && state.evictable().is_none();
     SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || !is_established);
 }
 

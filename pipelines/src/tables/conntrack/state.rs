@@ -108,6 +108,22 @@ const FIRST_REPLY_PHASE: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
 const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
 
+/// The kinds of entries that give way in a full table. A flood leaves entries of one kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Evictable {
+    Closed,
+    /// A SYN or a datagram without a reply.
+    Unanswered,
+    /// A TCP handshake that the backend has answered.
+    HalfOpen,
+    /// A datagram with one reply. As in Linux, that does not protect a flow.
+    SingleExchange,
+}
+
+impl Evictable {
+    pub(super) const COUNT: usize = Self::SingleExchange as usize + 1;
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct State(pub(super) u64);
 
@@ -165,23 +181,22 @@ impl State {
         self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
     }
 
-    /// The entry's eviction priority: lower ranks are evicted first; `None` is never evicted.
-    pub(super) const fn eviction_rank(self) -> Option<u8> {
+    /// `None` if the entry is never evicted.
+    pub(super) const fn evictable(self) -> Option<Evictable> {
         match self.phase() {
-            phase if phase.is_closed() => Some(0),
-            Phase::Opening
-            | Phase::SynAckSent
-            | Phase::SynAckRepeated
-            | Phase::FinSynAckRepeated => Some(1),
-            // As in Linux, a single exchange does not protect a flow, since a flood causes those.
-            _ if STATE_PHASE.read(self.0) == FIRST_REPLY_PHASE => Some(2),
+            phase if phase.is_closed() => Some(Evictable::Closed),
+            Phase::Opening => Some(Evictable::Unanswered),
+            Phase::SynAckSent | Phase::SynAckRepeated | Phase::FinSynAckRepeated => {
+                Some(Evictable::HalfOpen)
+            }
+            _ if STATE_PHASE.read(self.0) == FIRST_REPLY_PHASE => Some(Evictable::SingleExchange),
             _ => None,
         }
     }
 
-    /// The [rank](Self::eviction_rank) and the remaining time. The lowest is evicted first.
-    pub(super) fn eviction_order(self, now: Tick) -> Option<(u8, u32)> {
-        Some((self.eviction_rank()?, self.seconds_left(now)))
+    /// The lowest is evicted first: closed entries, and then those with the least time left.
+    pub(super) fn eviction_order(self, now: Tick) -> Option<(bool, u32)> {
+        Some((self.evictable()? != Evictable::Closed, self.seconds_left(now)))
     }
 
     /// The seconds since the timeout of the entry's phase last began.

@@ -189,6 +189,35 @@ fn established_connections_survive_a_syn_flood() {
     assert!(established.iter().all(|entry| find(&table, entry, Tick(10)) == Some(*entry)));
 }
 
+/// The other entries are older than the flood's, which replace the table five times.
+#[test]
+fn a_flood_evicts_only_entries_of_its_own_kind() {
+    type Kind = (fn(Connection) -> Connection, &'static [Event]);
+    let [syn, handshake, query, exchange]: [Kind; 4] =
+        [(|it| it, &[]), (|it| it, &[SynAck]), (as_udp, &[]), (as_udp, &[ServerData])];
+    for (number, (flood, others)) in [
+        (exchange, [syn, handshake]),
+        (exchange, [query, handshake]),
+        (query, [handshake, exchange]),
+        (handshake, [query, exchange]),
+        (syn, [handshake, exchange]),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let table = table(4096);
+        let entries = |host, (with_protocol, _): Kind, count| {
+            (0..count).map(move |port| with_protocol(connection(socket(host, port), 1, 2)))
+        };
+        for (host, kind) in (5..).zip(others) {
+            assert_eq!(count_refusals(&table, entries(host, kind, 67), kind.1, Tick(9)), 0);
+        }
+        count_refusals(&table, entries(9, flood, 25_000), flood.1, Tick(10));
+        let mut others = (5..).zip(others).flat_map(|(host, kind)| entries(host, kind, 67));
+        assert!(others.all(|entry| find(&table, &entry, Tick(10)).is_some()), "case {number}");
+    }
+}
+
 #[test]
 fn established_tcp_entry_expires_after_two_hours_and_a_closed_one_after_a_minute() {
     let (table, connection) = (table_with(sample_conn()), sample_conn());
