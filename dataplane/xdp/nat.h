@@ -108,16 +108,22 @@ INLINE u64 find_translation(const struct table *table, const struct services *se
         return 0;
     found->hash = hash_tuple(nat, tuple, is_from_backend);
     found->word = find_slot(nat, found->hash, is_from_backend);
-    if (!found->word) {
-        int is_new = !is_reply && (flags & (TCPHDR_SYN | TCPHDR_RST | TCPHDR_FIN)) == TCPHDR_SYN;
-        return is_new ? choose_backend(services, lookup->parameters[PARAMETER_BACKENDS], tuple) : 0;
-    }
+    int is_syn = !is_reply && (flags & (TCPHDR_SYN | TCPHDR_RST | TCPHDR_FIN)) == TCPHDR_SYN;
+    u64 backends = lookup->parameters[PARAMETER_BACKENDS];
+    if (!found->word)
+        return is_syn ? choose_backend(services, backends, tuple) : 0;
     found->state = live_state(nat, found->word);
     volatile struct connection *stored = connection_at(nat, found->word + after(found->state));
     if (!found->state || !stored)
         return 0;
     const struct socket translated = translated_socket(stored, is_from_backend);
-    return socket_hash(table, &translated);
+    /* No flow remaps a port. `pass_nat` would notice that only after the sender's ACL has tracked the packet. */
+    u64 is_unmapped = is_negative(FIELD_GET(ATTRIBUTE_REMAPPED, stored->attributes) - 1);
+    u64 selector = socket_hash(table, &translated) & -is_unmapped;
+    /* A new connection reopens a closed entry only for the backend that it would get anyway. */
+    if (is_syn && is_closed(nat, found->state) && choose_backend(services, backends, tuple) != selector)
+        return 0;
+    return selector;
 }
 
 /* Updates or adds the NAT entry of a packet, whose lookup flow is in `slot`. Returns whether that has succeeded. */

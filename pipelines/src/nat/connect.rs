@@ -14,7 +14,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::Socket;
-use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Table, Target, probe};
+use crate::tables::conntrack::{Connection, Event, Found, Inserted, Lookup, Table, Target, probe};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Listener, Service, Services};
 use crate::tables::{Identity, Tables};
@@ -50,14 +50,14 @@ pub(crate) fn find_or_create<'s>(
         reuses_entry || !entry.end()
     });
     if let Some(entry) = entry {
-        if event == Event::Syn && entry.phase().is_closed() {
-            count_reopened(state, request.tables, &entry.connection);
+        if event == Event::Syn
+            && entry.phase().is_closed()
+            && !probe::is_probing()
+            && let Some(service) = service()
+        {
+            return create_connection(state, service, request, true, mac_of);
         }
-        entry.update(event, state.tick);
-        if let Some(next_hop) = request.next_hop {
-            entry.set_mac(next_hop);
-        }
-        return Continue(Some(entry.connection));
+        return Continue(Some(update(state, &entry, request)));
     }
     let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Syn;
     // With direct routing, the connection may have gone on through another host. If its backend is
@@ -69,23 +69,26 @@ pub(crate) fn find_or_create<'s>(
         return Break(Verdict::Drop(drops::CONNECTION_ENDED));
     }
     match service() {
-        Some(service) => create_connection(state, service, request, mac_of),
+        Some(service) => create_connection(state, service, request, false, mac_of),
         None => Continue(None),
     }
 }
 
-#[inline(never)]
-fn count_reopened(state: &WorkerState, tables: &Tables, connection: &Connection) {
-    if let Some(traffic) = tables.traffic_of(connection).filter(|_| !probe::is_probing()) {
-        traffic.add_connections(state.worker, 1);
+#[inline(always)]
+fn update(state: &WorkerState, entry: &Found<'_>, request: Request<'_>) -> Connection {
+    entry.update(request.event, state.tick);
+    if let Some(next_hop) = request.next_hop {
+        entry.set_mac(next_hop);
     }
+    entry.connection
 }
 
 /// Ends the closed entry that a SYN would reopen, if its source port was remapped for a clash that
 /// is over. The kernel opens no remapped connection, so a client that reuses its ports within the
 /// entries' timeout would otherwise need a worker for every SYN.
 ///
-/// The SYN must have passed anti-spoofing, because a forged RST and SYN must not end a connection.
+/// The SYN must have passed anti-spoofing, because a forged RST and SYN must not change the port of
+/// an open connection.
 #[inline(always)]
 pub(super) fn end_needless_remapping(
     state: &WorkerState,
@@ -147,13 +150,19 @@ pub fn track_open_connection(
 
 /// Selects a backend for a new connection, and inserts its entry. If the client's tuple clashes at
 /// one backend, tries the next.
+///
+/// If the tuple `has_closed_entry`, that is reopened for the same backend, and replaced for any other.
+/// The tc programs reopen it too, and leave the replacement to a worker (`find_translation` in
+/// `dataplane/xdp/nat.h`).
 #[inline(never)]
 fn create_connection(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, event, backend_mac, next_hop }: Request<'_>,
+    request: Request<'_>,
+    has_closed_entry: bool,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
+    let Request { tables, lookup, event, backend_mac, next_hop } = request;
     let Lookup { segment, protocol, client, direction: Target::ToService(listener) } = *lookup
     else {
         return Continue(None);
@@ -165,7 +174,8 @@ fn create_connection(
     if is_mid_stream && backend_mac.is_none() && tables.is_incomplete(segment) {
         return Break(Verdict::Drop(drops::AWAITING_RECORDS));
     }
-    if !tables.admits(Neighbor { segment, address: client.address }) {
+    let mut old_entry = has_closed_entry.then(|| state.find(lookup)).flatten();
+    if old_entry.is_none() && !tables.admits(Neighbor { segment, address: client.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
     let settings = service.settings();
@@ -186,9 +196,19 @@ fn create_connection(
             mac,
             idle: settings.idle,
         };
-        let inserted =
-            state.connections.insert_evicting(&connection, Some(&is_dispensable), state.tick);
-        let connection = match state.count(inserted) {
+        // Another worker may have reopened the entry meanwhile.
+        let is_kept = |old: &Found<'_>| {
+            old.connection.backend == connection.backend || !old.phase().is_closed() || !old.end()
+        };
+        let inserted = match old_entry.take().filter(is_kept) {
+            Some(old) => Inserted::New(update(state, &old, request)),
+            None => state.count(state.connections.insert_evicting(
+                &connection,
+                Some(&is_dispensable),
+                state.tick,
+            )),
+        };
+        let connection = match inserted {
             Inserted::New(connection) => {
                 record_new_connection(state, service, &connection, last_backend);
                 connection

@@ -360,6 +360,44 @@ fn new_syn_from_the_same_source_port_avoids_a_draining_backend() {
 }
 
 #[test]
+fn a_reused_source_port_is_balanced_afresh() {
+    let send = |bench: &mut Bench, port, flags| {
+        let frame = segment([mac(0), GATEWAY], [v4_sock(0, port), VIP], Some(flags), 0);
+        u8::try_from(bench.send(0, &frame).ports()[0]).unwrap()
+    };
+    // Opens a connection, which the client ends with `last_flags`. Returns its backend.
+    let connect = |bench: &mut Bench, port, last_flags| {
+        let backend = send(bench, port, SYN);
+        assert_eq!(send(bench, port, SYN), backend, "a retransmission");
+        let ends = [v4_sock(backend, 8080), v4_sock(0, port)];
+        for (reply_flags, flags) in [(SYN | ACK, ACK), (FIN | ACK, last_flags)] {
+            let reply = segment([mac(backend), mac(0)], ends, Some(reply_flags), 0);
+            let expected = segment([GATEWAY, mac(0)], [VIP, ends[1]], Some(reply_flags), 0);
+            assert_eq!(bench.send(backend.into(), &reply).only(0), expected);
+            assert_eq!(send(bench, port, flags), backend);
+        }
+        backend
+    };
+    for algorithm in [Algorithm::Maglev, Algorithm::RoundRobin, Algorithm::LeastConnections] {
+        let add_backend = |tables: &mut Tables| {
+            let (listener, service) = service(VIPS[0], TCP, &[(1, 1), (2, 1)]);
+            let settings = Settings { algorithm, ..service.settings() };
+            set_services(tables, [(listener, with_settings(&service, settings))]);
+        };
+        for last_flags in [FIN | ACK, RST] {
+            let connect_all = |bench: &mut Bench| {
+                Vec::from_iter((40_000..40_067).map(|port| connect(bench, port, last_flags)))
+            };
+            let mut bench = with_backends(&[(1, 1)]);
+            connect_all(&mut bench);
+            bench.change(add_backend);
+            let expected = connect_all(&mut Bench::with(add_backend));
+            assert_eq!(connect_all(&mut bench), expected, "{algorithm:?}, {last_flags:#x}");
+        }
+    }
+}
+
+#[test]
 fn retransmitted_syn_goes_to_another_backend_once_the_unresponsive_one_has_weight_zero() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");

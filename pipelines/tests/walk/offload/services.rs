@@ -91,6 +91,31 @@ fn service_flows_track_a_connection_from_syn_to_fin_in_the_kernel() {
 }
 
 #[test]
+fn a_reused_port_needs_a_worker_only_to_change_its_backend() {
+    netdev::require_root!();
+    let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
+    // For each port, whether the kernel has forwarded the SYN, and the backend.
+    let connect_all = |offloaded: &mut Offloaded| {
+        Vec::from_iter((50_000..50_067).map(|port| {
+            let is_hit = offloaded.send(0, &request(port, SYN));
+            offloaded.send(0, &request(port, RST));
+            (is_hit, find_entry(offloaded, port).unwrap().0.mac)
+        }))
+    };
+    connect_all(&mut offloaded);
+    offloaded.change(|tables| set_backends(tables, &BACKENDS));
+    for port in (41_000..41_016).flat_map(|port| [port; 2]) {
+        offloaded.send(0, &request(port, SYN));
+    }
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    let mut fresh = with_service_flows(with_backends(&BACKENDS));
+    let backends = connect_all(&mut fresh).into_iter().map(|(_, backend)| backend);
+    let expected = Vec::from_iter(backends.clone().map(|backend| (backend == mac(1), backend)));
+    assert_eq!(connect_all(&mut offloaded), expected);
+    assert_eq!(connect_all(&mut offloaded), Vec::from_iter(backends.map(|it| (true, it))));
+}
+
+#[test]
 fn kernel_leaves_a_syn_to_the_worker_if_its_translated_tuple_is_in_use() {
     netdev::require_root!();
     let mut offloaded = with_service_flows(with_backends(&[(1, 1)]));
