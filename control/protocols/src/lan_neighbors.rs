@@ -5,13 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
-use dataplane::wire::{arp, ethernet, icmpv6, ipv6};
+use dataplane::wire::{arp, ethernet, icmpv6};
 use pipelines::bridge::address_conflicts::{NONCE_OPTION, SHARED_MARK};
 use zerocopy::IntoBytes;
 
 use crate::guest::discovery::solicited_nodes;
 use crate::guest::frames::{ethernet_frame, icmpv6_frame};
-use crate::snooping::frames::ipv6_frame;
 
 /// The time between solicitations of a next hop that answers. Each answer also refreshes the FDB.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,11 +27,9 @@ const ANNOUNCEMENT_PAUSES_MS: [u64; 4] = [200, 800, 2_000, 4_000];
 /// of the other side, and keepalived need not tell the remaining master that there was one.
 const FAILOVER_PAUSE_MS: u64 = 2_000;
 
-/// The time between [listener reports](listener_report). Switches keep a membership for 260 s (RFC
-/// 2710, 7.4).
+/// The time between unsolicited [listener reports](crate::snooping::listener_report). Switches keep a
+/// membership for 260 s (RFC 2710, 7.4).
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The ICMPv6 type of an MLDv1 report, which every switch with snooping reads.
-const MLD_V1_REPORT: u8 = 131;
 
 /// The solicitations of one next hop.
 #[derive(Debug, Clone, Copy)]
@@ -173,15 +170,6 @@ impl OwnAddress {
 /// The [announcement](OwnAddress::announcement) of a VIP that is not shared.
 pub fn announcement(mac: MacAddr, vip: IpAddr) -> Vec<u8> {
     OwnAddress { mac, address: vip, is_shared: false }.announcement()
-}
-
-/// The MLD report that makes switches forward the solicitations for `address` (RFC 4861, 7.2.1).
-pub fn listener_report(mac: MacAddr, address: Ipv6Addr) -> Vec<u8> {
-    let group = solicited_nodes(address);
-    let message = [&[MLD_V1_REPORT, 0, 0, 0, 0, 0, 0, 0][..], &group.octets()].concat();
-    let mut frame = ipv6_frame(ipv6::link_local(mac), group, message).to_vec();
-    frame[mac.0.len()..2 * mac.0.len()].copy_from_slice(&mac.0);
-    frame
 }
 
 /// A solicitation for all hosts; `None` if the IP versions differ.

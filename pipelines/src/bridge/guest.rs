@@ -11,7 +11,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Egress, Step, Verdict};
-use dataplane::wire::{icmpv6, ipv6, protocol, udp};
+use dataplane::wire::{icmpv6, ipv6, mld, protocol, udp};
 
 use super::{anti_spoof, multicast, neighbor};
 use crate::context::origin::Origin;
@@ -83,8 +83,8 @@ pub(super) fn receive(
     Continue(())
 }
 
-/// The egress of a flood's copy for the control plane, if that learns guests' addresses from the
-/// packet: a router or neighbour advertisement, or duplicate address detection.
+/// The egress of a flood's copy for the control plane. That learns guests' addresses from a router or
+/// neighbour advertisement and from duplicate address detection, and answers a LAN's MLD query.
 #[inline(always)]
 pub(crate) fn discovery_copy(
     state: &WorkerState,
@@ -107,16 +107,18 @@ fn discovery_port(
 ) -> Option<PortId> {
     let host = tables.segment(segment)?.host.as_ref()?.port;
     let (ip, _) = layer3::<ipv6::Header>(packet).filter(|_| packet.layers.kind == Kind::Ipv6)?;
+    let from = tables.port(packet.in_port);
+    let learns_addresses = tables.segment_has(segment, SegmentFlags::COPIES_DISCOVERY);
     let is_needed = match *layer4::<u8>(packet)?.0 {
-        icmpv6::ROUTER_ADVERTISEMENT | icmpv6::NEIGHBOR_ADVERTISEMENT => true,
-        icmpv6::NEIGHBOR_SOLICITATION => ip.source().is_unspecified(),
+        icmpv6::ROUTER_ADVERTISEMENT | icmpv6::NEIGHBOR_ADVERTISEMENT => learns_addresses,
+        icmpv6::NEIGHBOR_SOLICITATION => learns_addresses && ip.source().is_unspecified(),
+        mld::QUERY => from.features.has(Features::CARD) && tables.lan(segment).is_some(),
         _ => false,
     };
     let is_copied = is_needed
-        && tables.segment_has(segment, SegmentFlags::COPIES_DISCOVERY)
         && packet.layers.are_plain()
         && packet.data().starts_with(&IPV6_GROUP_PREFIX)
-        && tables.port(packet.in_port).messages.as_ref()?.admits(state.now);
+        && from.messages.as_ref()?.admits(state.now);
     is_copied.then_some(host)
 }
 

@@ -12,6 +12,7 @@ use pipelines::bridge::multicast::SNOOPING_MAC;
 use zerocopy::IntoBytes;
 
 use super::QUERY_INTERVAL;
+use crate::guest::discovery::solicited_nodes;
 
 /// The source address of heddle's MLD messages (IGMP uses 0.0.0.0). Real routers have lower
 /// addresses, so they win the querier election.
@@ -80,6 +81,16 @@ pub(super) fn report_frames(records: &[Record], is_state_change: bool) -> Vec<Ar
     igmp_frames.chain(mld_frames).collect()
 }
 
+/// The MLD report that makes switches forward the solicitations for `address` (RFC 4861, 7.2.1). It
+/// has version 1, which every switch with snooping reads.
+pub fn listener_report(mac: MacAddr, address: Ipv6Addr) -> Vec<u8> {
+    let group = solicited_nodes(address);
+    let message = [&[mld::REPORT_V1, 0, 0, 0, 0, 0, 0, 0][..], &group.octets()].concat();
+    let mut frame = ipv6_frame(ipv6::link_local(mac), group, message).to_vec();
+    frame[mac.0.len()..2 * mac.0.len()].copy_from_slice(&mac.0);
+    frame
+}
+
 fn query_interval_secs() -> u8 {
     u8::try_from(QUERY_INTERVAL.as_secs()).unwrap_or(u8::MAX)
 }
@@ -110,7 +121,7 @@ fn ipv4_frame(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Arc<[u8]> {
     ethernet_frame(ipv4::multicast_mac(group), ethernet::IPV4, &[&header, message])
 }
 
-pub(crate) fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
+fn ipv6_frame(source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> Arc<[u8]> {
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let addresses = (source.octets(), group.octets());
     let pseudo_header = pseudo_v6(&addresses.0, &addresses.1, protocol::ICMPV6, length.into());

@@ -16,24 +16,26 @@
 //! Workers punt IGMP and MLD messages within a rate limit per port, and the host thread parses them
 //! and passes them to control. Group membership is not part of the model.
 
-pub(crate) mod frames;
+mod frames;
 mod network;
 mod port;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::pipeline::Egress;
-use dataplane::wire::membership::ReceivedMessage;
+use dataplane::wire::membership::{Query, ReceivedMessage};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::deadlines::Deadlines;
+use crate::guest::discovery::solicited_nodes;
+pub use frames::listener_report;
 use network::Network;
 
 /// The interval between general queries (RFC 3376, 8.2).
@@ -72,6 +74,8 @@ pub struct Snooper {
     /// The underlay port's open count, which changes when the port is reopened; `None` while it is
     /// closed.
     underlay_open_count: Option<u32>,
+    /// When a query for one of heddle's own groups was last answered on a port.
+    answers: BTreeMap<(SegmentId, PortId, Ipv6Addr), Duration>,
 }
 
 /// The ports of a network with snooping.
@@ -218,6 +222,30 @@ impl Snooper {
     pub fn hear(&mut self, host: PortId, from: PortId, message: &ReceivedMessage, now: Duration) {
         let Some(&segment) = self.segments_by_port.get(&host) else { return };
         self.with_network(segment, now, |network, cx| network.receive(from, message, cx));
+    }
+
+    /// Answers an MLD query for the solicited-node groups of heddle's own `addresses` (RFC 2710, 4).
+    /// `host` is the host stack's port. Instead of a random delay, there is a minimum interval between
+    /// the reports of a group.
+    pub fn answer_query(
+        &mut self,
+        (host, to): (PortId, Egress),
+        query: &Query,
+        mac: MacAddr,
+        addresses: impl Iterator<Item = Ipv6Addr>,
+        now: Duration,
+    ) {
+        self.answers.retain(|_, sent| now < *sent + MIN_REPORT_INTERVAL);
+        for address in addresses {
+            let group = solicited_nodes(address);
+            if query.group.is_none_or(|queried| queried == group) {
+                self.answers.entry((to.segment, to.port, group)).or_insert_with(|| {
+                    let frame = listener_report(mac, address).into();
+                    self.cx.outbox.push(Outgoing { host, to: Some(to), frame });
+                    now
+                });
+            }
+        }
     }
 
     /// Whether a membership expires, or a group-specific query is due, before `time`. General

@@ -419,3 +419,21 @@ proptest! {
         prop_assert!(rig.groups.is_empty() && rig.flood_ports.is_empty());
     }
 }
+
+#[test]
+fn queries_for_own_groups_are_answered_at_a_bounded_rate() {
+    let mut snooper = Snooper::new(67);
+    let addresses = ["2001:db8::2", "2001:db8::100"].map(|address| address.parse().unwrap());
+    let (mac, card) = (MacAddr([2, 0, 0, 0, 0, 67]), Egress { port: PortId(1), segment: SEGMENT });
+    let mut ask = |group: Option<&str>, milliseconds| {
+        let query = Query { group: group.map(|it| it.parse().unwrap()), patience: seconds(1) };
+        let now = Duration::from_millis(milliseconds);
+        snooper.answer_query((GATEWAY_PORT, card), &query, mac, addresses.into_iter(), now);
+        Vec::from_iter(snooper.outgoing().into_iter().map(|it| it.frame.to_vec()))
+    };
+    let reports = addresses.map(|address| listener_report(mac, address));
+    assert_eq!(ask(None, 0), reports);
+    assert_eq!(ask(None, 99), reports[..0]);
+    assert_eq!(ask(Some("ff02::1:ff00:67"), 100), reports[..0]);
+    assert_eq!(ask(Some("ff02::1:ff00:100"), 100), reports[1..]);
+}

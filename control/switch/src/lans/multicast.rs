@@ -1,12 +1,16 @@
 //! Connects IGMP and MLD snooping to the switch: feeds received messages to the snooper, publishes
-//! its table updates, and sends its frames.
+//! its table updates, and sends its frames. Also answers a LAN's MLD queries for heddle's addresses.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use dataplane::ids::{PortId, SegmentId};
+use dataplane::pipeline::Egress;
+use dataplane::wire::membership::Message;
 use model::objects::Model;
-use pipelines::tables::{Role, Tables};
+use pipelines::tables::{Features, Role, Tables};
+use protocols::host_stack::MembershipEvent;
 use protocols::snooping::{PortKind, SnoopedNetwork, Snooper};
 
 use crate::part::Context;
@@ -28,6 +32,7 @@ pub(super) fn process_events(
         && let Some(event) = plane.next_multicast_message()
     {
         snooper.hear(event.host, event.from, &event.heard, now);
+        answer_query(snooper, &plane.tables(), &event, now);
         message_count += 1;
     }
     snooper.tend(now);
@@ -37,6 +42,29 @@ pub(super) fn process_events(
     }
     plane.send_from_host_stack(snooper.outgoing());
     Ok(message_count == POLL_BUDGET)
+}
+
+/// The gateway addresses and VIPs whose solicited-node groups a LAN's switches have to forward.
+pub(super) fn reported_addresses(
+    tables: &Tables,
+    segment: SegmentId,
+) -> impl Iterator<Item = Ipv6Addr> {
+    let gateway = tables.lan(segment).and_then(|_| tables.segment(segment)?.gateway.as_deref());
+    let addresses = gateway.into_iter().flat_map(|gateway| &gateway.v6).copied();
+    addresses.filter(|address| !address.is_unicast_link_local())
+}
+
+fn answer_query(snooper: &mut Snooper, tables: &Tables, event: &MembershipEvent, now: Duration) {
+    if let Message::Query(query) = &event.heard.message
+        && event.heard.source.is_ipv6()
+        && tables.port(event.from).features.has(Features::CARD)
+        && let Role::Host(segment) = tables.port(event.host).role
+        && let Some(gateway) = tables.segment(segment).and_then(|row| row.gateway.as_deref())
+    {
+        let card = Egress { port: event.from, segment };
+        let addresses = reported_addresses(tables, segment);
+        snooper.answer_query((event.host, card), query, gateway.mac, addresses, now);
+    }
 }
 
 pub(super) fn update_networks(snooper: &mut Snooper, model: &Model, plane: &Plane) {

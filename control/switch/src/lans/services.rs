@@ -15,13 +15,12 @@ use model::{LanState, ResolvedHop};
 use netdev::netlink::Netlink;
 use pipelines::nat::published::RELAY_MAC;
 use pipelines::tables::{Features, Role, Tables};
-use protocols::lan_neighbors::{
-    Announcements, REPORT_INTERVAL, Solicitations, announcement, listener_report,
-};
-use protocols::snooping::Outgoing;
+use protocols::lan_neighbors::{Announcements, REPORT_INTERVAL, Solicitations, announcement};
+use protocols::snooping::{Outgoing, listener_report};
 
 use super::addresses::{self, Detectors, own_vip};
 use super::cards::{copies, members, open_cards};
+use super::multicast::reported_addresses;
 use crate::part::Context;
 
 #[derive(Debug, Default)]
@@ -204,9 +203,7 @@ impl LanTimers {
         frames: &mut Vec<Outgoing>,
     ) {
         self.reports.retain(|_, sent| now < *sent + REPORT_INTERVAL);
-        let gateway = tables.segment(network.id).and_then(|row| row.gateway.as_deref());
-        let addresses = gateway.into_iter().flat_map(|gateway| &gateway.v6);
-        for &address in addresses.filter(|address| !address.is_unicast_link_local()) {
+        for address in reported_addresses(tables, network.id) {
             self.reports.entry(address).or_insert_with(|| {
                 let frame = listener_report(network.vip_mac(), address);
                 frames.extend(copies(network, &self.cards, &frame));

@@ -250,8 +250,17 @@ fn status_names_a_backend_that_does_not_answer_or_has_no_route() {
 fn a_switch_with_mld_snooping_learns_the_groups_of_the_vip_and_the_gateway() {
     let (testbed, lan) = lan();
     let _balancer = Attachment::LanPort.start(&testbed, &lan, &service(Vec::new(), ""));
-    for number in [VIP, GATEWAY] {
-        let entry = format!("port lb grp ff02::1:ff00:{number:x} ");
-        wait_until(&entry, || lan.router.exec("bridge mdb show").contains(&entry));
+    let groups = [VIP, GATEWAY].map(|number| format!("port lb grp ff02::1:ff00:{number:x}"));
+    let has = |group: &String| lan.router.exec("bridge mdb show").contains(&format!("{group} "));
+    wait_until("the unsolicited reports", || groups.iter().all(has));
+
+    // The next unsolicited reports are a minute away.
+    for group in &groups {
+        lan.router.exec(&format!("bridge mdb del dev lan {group}"));
     }
+    lan.router.exec(
+        "ip link set lan type bridge mcast_query_interval 100 mcast_startup_query_interval 100 \
+         mcast_querier 1",
+    );
+    wait_until("the answers to a query", || groups.iter().all(has));
 }
