@@ -48,6 +48,9 @@ impl ApiServer {
     }
 
     pub(super) async fn close(self, mode: ShutdownMode) -> Result<(), RunError> {
+        if mode != ShutdownMode::Succeeded {
+            self.daemon.borrow_mut().switch_mut().withdraw_vip_routes();
+        }
         if mode == ShutdownMode::Detach {
             self.daemon.borrow_mut().switch_mut().remove_devices()?;
         }

@@ -3,6 +3,9 @@
 //! The routes lead through a TAP that carries no packets. The kernel deletes it with its last
 //! descriptor, so the routes end with the process, however that ends. In a hot restart the new
 //! process opens another queue of it while the old one still runs.
+//!
+//! The kernel sends no message for IPv4 routes that go with their device, and FRR 8.4 then keeps
+//! them. So they are deleted before the device wherever that is possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,6 +31,8 @@ pub(super) struct VipRoutes {
     routes: BTreeSet<Route>,
     next_read: Option<Instant>,
     error: Option<String>,
+    /// Whether the process is about to exit.
+    is_withdrawn: bool,
 }
 
 impl Switch {
@@ -41,8 +46,15 @@ impl Switch {
         self.lans.vip_routes.error.as_deref()
     }
 
+    /// Deletes the routes of VIPs, and adds no further ones. Call it before an exit, except in a hot
+    /// restart.
+    pub fn withdraw_vip_routes(&mut self) {
+        self.lans.vip_routes.is_withdrawn = true;
+        self.update_vip_routes(Instant::now());
+    }
+
     pub(super) fn update_vip_routes(&mut self, now: Instant) {
-        let desired = self.desired_vip_routes();
+        let desired = self.desired_vip_routes().filter(|_| !self.lans.vip_routes.is_withdrawn);
         let name = device_name(self.instance());
         let routes = &mut self.lans.vip_routes;
         let error = routes.update(&name, desired, now).err().map(|error| error.to_string());
@@ -98,16 +110,23 @@ impl VipRoutes {
         desired: Option<BTreeSet<Route>>,
         now: Instant,
     ) -> Result<(), Error> {
-        let Some(desired) = desired else {
-            *self = Self::default();
-            return Ok(());
-        };
+        if let Some(desired) = desired {
+            return self.set(name, &desired, now);
+        }
+        let result =
+            if self.routes.is_empty() { Ok(()) } else { self.set(name, &BTreeSet::new(), now) };
+        *self = Self { is_withdrawn: self.is_withdrawn, ..Self::default() };
+        result
+    }
+
+    fn set(&mut self, name: &str, desired: &BTreeSet<Route>, now: Instant) -> Result<(), Error> {
         let is_read_due = self.next_read.is_none_or(|due| due <= now);
-        if !is_read_due && desired == self.routes && self.error.is_none() {
+        if !is_read_due && *desired == self.routes && self.error.is_none() {
             return Ok(());
         }
         if self.queue.as_ref().is_none_or(|queue| tap::is_deleted(queue.as_fd())) {
-            *self = Self { error: self.error.take(), ..Self::default() };
+            (self.queue, self.next_read) = (None, None);
+            self.routes.clear();
             self.queue = Some(tap::open_as_hypervisor(name, true)?);
         }
         let mut netlink = Netlink::open()?;

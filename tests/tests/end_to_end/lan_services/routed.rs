@@ -143,3 +143,34 @@ fn an_icmp_error_at_another_balancer_reaches_the_connections_backend() {
         }
     }
 }
+
+/// The kernel sends no message for an IPv4 route that goes with its device.
+#[test]
+fn routing_daemons_are_told_when_the_last_service_goes_and_when_heddle_stops() {
+    let (testbed, lan) = lan();
+    let mut balancer = Balancer::on_parent(&testbed, &lan, "");
+    let log = testbed.directory().join("routes");
+    let _monitor =
+        KillOnDrop(balancer.host.spawn_logged(Command::new("ip").args(["monitor", "route"]), &log));
+    let count = |start: &str| {
+        fs::read_to_string(&log).unwrap().lines().filter(|line| line.starts_with(start)).count()
+    };
+    wait_until("the monitor runs", || {
+        balancer.host.sh("ip route add blackhole 198.18.1.0; ip route del 198.18.1.0");
+        count("blackhole") > 0
+    });
+    let vip = VIPS[0];
+    for round in 1..=2 {
+        balancer.client.run(&format!(
+            "service create web --network lan --vip {vip} --port 80 --masquerade true \
+             --route-table 100 --backend 192.0.2.11"
+        ));
+        wait_for_eq("the added routes", &round, || count(vip));
+        if round == 1 {
+            balancer.client.run("service rm web");
+        } else {
+            balancer.switch.take().unwrap().stop().unwrap();
+        }
+        wait_for_eq("the deleted routes", &round, || count(&format!("Deleted {vip}")));
+    }
+}
