@@ -12,7 +12,7 @@
 //! | conntrack entries | compares their state words for every packet |
 //! | the FDB, and clients' next hops | is emptied when a learned address moves or is removed |
 //! | state that `stateful` declares uncacheable | leaves such packets to the slow path, and is emptied when there are more of them |
-//! | the payload, to answer a DNS query | does not record that decision |
+//! | the payload, to answer a DNS query; the lack of an entry, in a handover | does not record that decision |
 //! | the length | checks the MTU for every packet |
 //! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; a source that is not learned; anything from a guest's trunk, or on the way to the gateway or a relay | leaves such packets to the slow path |
 //!
@@ -103,7 +103,7 @@ pub(crate) fn decide_and_cache(
         _ => return decision,
     };
     if has_cacheable_role(from)
-        && !state.has_new_payload
+        && !state.is_unrepeatable
         && has_learned(state, from, addresses)
         && !published::is_relayed(from, addresses)
         && !stateful::uncacheable_stage_reads(state, from, packet.data(), packet.layers)
@@ -247,7 +247,7 @@ fn begin_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     }
     state.connection_reads.take();
     state.flow_reads.take();
-    state.has_new_payload = false;
+    state.is_unrepeatable = false;
     parse_mid_connection(packet)
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn services(daemon: &Daemon) -> Vec<Check> {
         }
         if let Some(host) = daemon.unheard_host(service) {
             let cause = format!("`{host}` is alive, but none of its notices arrive on the LAN");
-            let fix = "check its link and that its service has the same `failover_hosts`, and let the \
+            let fix = "check its link and that its service has the same `vip`, and let the \
                        LAN's switches flood unknown multicast";
             checks.push(Check::new("failover", name).warn(cause, fix));
         }

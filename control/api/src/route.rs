@@ -51,6 +51,7 @@ enum Target<'a> {
     UnenforcedRules,
     Status,
     Reload,
+    Drain,
     Stop,
     Upgrade,
     Trace,
@@ -68,6 +69,13 @@ enum Target<'a> {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Stop {
     detach: bool,
+}
+
+/// The body of a request to `/v1/drain`.
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Drain {
+    drained: bool,
 }
 
 impl Api {
@@ -147,6 +155,10 @@ impl Api {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().peer_paths())))
             }
             (&Method::POST, Target::Reload) => self.reload().await,
+            (&Method::GET, Target::Drain) => {
+                Ok(ApiResponse::ok(self.daemon.borrow().drain_progress()))
+            }
+            (&Method::PUT, Target::Drain) => drain(&mut self.daemon.borrow_mut(), body),
             (&Method::POST, Target::Stop) => stop_daemon(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),
@@ -169,6 +181,7 @@ impl<'a> Target<'a> {
             | Self::ServiceNames
             | Self::Names
             | Self::Status
+            | Self::Drain
             | Self::Cluster(_)
             | Self::Swarm(_)
             | Self::Doctor
@@ -219,6 +232,7 @@ impl<'a> Target<'a> {
             ("unenforced-rules", _) => Self::UnenforcedRules,
             ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
+            ("drain", _) => Self::Drain,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,
             ("trace", _) => Self::Trace,
@@ -284,6 +298,12 @@ fn topic_response(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
             ApiResponse::ok(show::workers::View::of(switch).map_err(ApiResponse::internal)?)
         }
     })
+}
+
+fn drain(daemon: &mut Daemon, body: Value) -> Reply {
+    let Drain { drained } = body::parse(body)?;
+    daemon.set_drained(drained)?;
+    Ok(ApiResponse::ok(daemon.drain_progress()))
 }
 
 fn stop_daemon(daemon: &Daemon, body: Value) -> Reply {

@@ -30,6 +30,9 @@ pub struct Status {
     pub uptime_seconds: u64,
     /// The address and the device by which other hosts reach this one.
     pub underlay: Option<String>,
+    /// Whether `heddle drain` or a swarm has taken this host out of service.
+    #[serde(default)]
+    pub drained: bool,
     /// The cluster.
     pub cluster: show::cluster::View,
     /// The runtimes other than Docker that have containers here. `heddle status` adds Docker.
@@ -47,12 +50,15 @@ pub struct Status {
     /// The floating addresses.
     #[serde(default)]
     pub floating: Vec<FloatingStatus>,
+    /// The virtual IP addresses with `failover_hosts`.
+    #[serde(default)]
+    pub failover: Vec<FloatingStatus>,
     /// What does not work. `heddle status` adds those checks of `heddle doctor` that send no
     /// probes.
     pub problems: Vec<Check>,
 }
 
-/// One floating address.
+/// One address whose holder is elected.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FloatingStatus {
     /// The address.
@@ -144,6 +150,8 @@ impl Status {
             containers: containers(model, &names, published),
             services,
             floating: Vec::new(),
+            failover: failover(daemon, &names),
+            drained: daemon.is_drained(),
             problems: Vec::new(),
         };
         for FloatingReport { address, services, holder, problem, .. } in daemon.floating_reports() {
@@ -285,6 +293,19 @@ fn address_problem(daemon: &Daemon, peer: &model::objects::Peer) -> Option<Check
             )
         }),
     }
+}
+
+fn failover(daemon: &Daemon, names: &Labels) -> Vec<FloatingStatus> {
+    let services = daemon.switch().inventory.objects().services.values();
+    let mut rows = BTreeMap::new();
+    for service in services.filter(|service| !service.spec.failover_hosts().is_empty()) {
+        for &address in &service.vips {
+            let holder = daemon.vip_holder(service).cloned();
+            let row = FloatingStatus { address, services: Vec::new(), holder };
+            rows.entry(address).or_insert(row).services.push(names.replace(&service.spec.name));
+        }
+    }
+    rows.into_values().collect()
 }
 
 fn engines(model: &Model) -> Vec<String> {

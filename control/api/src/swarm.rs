@@ -159,10 +159,7 @@ impl Api {
             }
             (&Method::PUT, Some("drained")) => {
                 let Drained { nodes } = body::parse(body)?;
-                if !self.daemon.borrow().floating_settings().ranges.is_empty() {
-                    self.grant_or_error(CatalogChange::SetDrainedNodes(nodes).into_request())
-                        .await?;
-                }
+                self.grant_or_error(CatalogChange::SetDrainedNodes(nodes).into_request()).await?;
             }
             (&Method::PUT, Some("leaving")) => {
                 let Leaving { leaving } = body::parse(body)?;

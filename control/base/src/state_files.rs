@@ -35,6 +35,8 @@ state_files! {
     CLUSTER_RECORDS = "cluster-records.json", Rebuilt;
     /// The original settings of cards, for one boot.
     DEVICE_SETTINGS = "device-settings.json", Required("reboot to restore the cards' settings");
+    /// Whether `heddle drain` has taken this host out of service.
+    DRAINED = "drained-1.json", Required("repeat `heddle drain` if this host is drained");
     /// The addresses that were reused while a host was dead.
     FENCES = "fences.json", Required("reboot each host of the cluster whose heddle is down");
     /// The floating addresses that this host holds, and those that its cluster has taken.

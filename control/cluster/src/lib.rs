@@ -13,7 +13,8 @@
 //! | [`ipam`] | the managers' allocator, part of that state |
 //! | [`ipam_client`] | a host's requests to the allocator, and its stored grants |
 //! | [`records`] | each host's signed records, and their anti-entropy sync |
-//! | [`floating`] | the ranges of floating addresses, and the election of their holders |
+//! | [`floating`] | the ranges of floating addresses |
+//! | [`election`] | which host holds a floating address, or a VIP with `failover_hosts` |
 //! | `gossip` | the failure detector |
 //! | `rpc` | HTTP and JSON over mutual TLS; a host without a cluster certificate may only ask to join |
 //! | [`pki`] | the cluster's CA, host certificates and join tokens |
@@ -24,6 +25,7 @@
 //! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
+pub mod election;
 mod epoch;
 pub mod floating;
 #[cfg(any(test, feature = "fuzzing"))]

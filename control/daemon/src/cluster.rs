@@ -51,7 +51,6 @@ use cluster::records::{Item, Records, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, Thread};
 use config::{Configuration, HostConfig};
-pub(crate) use hosts::Presence;
 use keys::Identity;
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;

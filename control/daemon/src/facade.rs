@@ -73,6 +73,7 @@ impl Daemon {
     /// It fails when a worker is gone or stuck.
     pub fn reconcile_devices(&mut self) -> Result<(), SwitchError> {
         self.local.reconcile_devices(&mut self.cluster.state)?;
+        self.follow_drain();
         self.maintain_lans()?;
         self.maintain_floating();
         let found = self.underlay_override();
@@ -263,6 +264,7 @@ impl Daemon {
     pub fn apply_cluster_events(&mut self, events: impl IntoIterator<Item = ClusterEvent>) {
         self.cluster.apply_events(&mut self.local, events);
         self.run_reachability_probes(Instant::now());
+        self.follow_drain();
         self.maintain_floating();
     }
 
@@ -302,7 +304,7 @@ impl Daemon {
 
     /// The latest service revision, and the members with their swarm nodes.
     pub fn swarm_status(&self) -> SwarmStatus {
-        self.cluster.state.swarm_status(&self.local, self.floating.holds_address())
+        self.cluster.state.swarm_status(&self.local, !self.floating.held_addresses().is_empty())
     }
 
     /// How the cluster currently defines the services of swarms.

@@ -27,6 +27,7 @@
 //! | `guests` | DHCP, router advertisements and migration for virtual machines |
 //! | `failover` | which services' VIPs this host holds |
 //! | `floating` | which floating addresses this host holds, and its answers for them |
+//! | `drain` | takes this host out of service |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 //!
 //! This crate is internal to heddle, and its items can change in any version.
@@ -38,6 +39,7 @@ mod boot;
 mod change;
 mod cluster;
 mod data_path;
+mod drain;
 mod error;
 mod facade;
 mod failover;
@@ -71,6 +73,7 @@ pub use cluster::readiness::Unready;
 pub use cluster::swarm::{SwarmChanges, SwarmDefinitions, SwarmServices, SwarmStatus};
 pub use cluster::tasks::SwarmTask;
 pub use data_path::UnderlayOverride;
+pub use drain::DrainProgress;
 pub use error::Error;
 pub use failover::FailoverProblem;
 pub use floating::FloatingReport;
@@ -87,6 +90,7 @@ pub struct Daemon {
     guests: guests::GuestTimers,
     failover: failover::Failover,
     floating: floating::Floating,
+    drain: drain::Drain,
     path_probes: path_probes::PathProbes,
     /// The last result of [`Daemon::underlay_override`], which has been logged.
     logged_override: Option<UnderlayOverride>,

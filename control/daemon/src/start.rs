@@ -30,6 +30,7 @@ impl Daemon {
     pub fn start(path: &Path) -> Result<Self, Error> {
         let mut daemon = Self::start_from(path, HandoffState::default(), &mut FdList::default())?;
         daemon.cluster.resync(&mut daemon.local);
+        daemon.follow_drain();
         daemon.maintain_lans().map_err(Error::Switch)?;
         daemon.open_gate()?;
         daemon.local.clean_private_namespaces();
@@ -49,6 +50,7 @@ impl Daemon {
     ) -> Result<(Self, Vec<Option<SaEnd>>), Error> {
         let sas = std::mem::take(&mut state.associations);
         let mut daemon = Self::start_from(path, state, files)?;
+        daemon.follow_drain();
         let sa_ends = daemon.state_transfer().import_sas(&sas)?;
         daemon.open_gate()?;
         Ok((daemon, sa_ends))
@@ -151,6 +153,7 @@ impl Daemon {
             guests: Default::default(),
             failover: crate::failover::Failover::restore(&state_dir)?,
             floating: crate::floating::Floating::restore(&state_dir),
+            drain: crate::drain::Drain::restore(&state_dir)?,
             path_probes,
             logged_override: None,
             has_handed_over: false,

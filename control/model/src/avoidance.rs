@@ -28,7 +28,17 @@ pub enum Avoidance {
     },
 }
 
+impl Avoidance {
+    /// The name by which a drained host avoids its own endpoints.
+    pub const OWN_HOST: &str = "";
+}
+
 impl Model {
+    /// Whether this host is drained.
+    pub fn is_drained(&self) -> bool {
+        self.avoided_peers.contains_key(Avoidance::OWN_HOST)
+    }
+
     /// [`Service::backends`], each with its weight on this host.
     pub fn weighted_backends<'m>(
         &'m self,
@@ -156,7 +166,8 @@ impl Model {
         if self.avoided_peers.is_empty() {
             return None;
         }
-        match self.peer_avoidance(self.host(service.segment, backend)?)? {
+        let host = self.host(service.segment, backend).unwrap_or(Avoidance::OWN_HOST);
+        match self.peer_avoidance(host)? {
             Avoidance::Tunnels { vxlan, esp } => {
                 let is_encrypted = self.networks.get(&service.spec.network)?.spec.is_encrypted();
                 (if is_encrypted { esp } else { vxlan }).then_some(Avoidance::IfPossible)

@@ -23,9 +23,21 @@ pub struct LanState {
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>>,
     /// The services with failover whose VIPs this host holds.
     pub held_services: BTreeSet<String>,
+    /// The services with failover that have connections on a previous holder.
+    #[serde(default)]
+    pub handovers: BTreeMap<String, Handover>,
     /// `None` without conflict detection: this host has all of its addresses. It is stored apart.
     #[serde(skip)]
     pub addresses: Option<LanAddresses>,
+}
+
+/// This host's part in keeping a service's connections through a move of its VIPs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// Whether this host has given the VIPs up, and still serves the packets that reach it.
+    pub is_finishing: bool,
+    /// The MAC address in each network of the host that gets the packets without an entry here.
+    pub predecessor: BTreeMap<String, u64>,
 }
 
 /// A next hop that has answered ARP or neighbour discovery.
@@ -245,7 +257,8 @@ impl Inventory {
         let is_service_affected = |service: &&Arc<Service>| {
             let [old, new] = models.map(|model| {
                 let hops = model.external_paths(service).map(|path| path.resolved);
-                (Vec::from_iter(model.held_vips(service)), Vec::from_iter(hops))
+                let handover = model.lan_state.handovers.get(&service.spec.name);
+                (Vec::from_iter(model.held_vips(service)), Vec::from_iter(hops), handover)
             });
             old != new
         };

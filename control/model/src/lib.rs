@@ -80,7 +80,7 @@ pub use guest_macs::GuestMacs;
 pub use id_table::IdTable;
 pub use ids::{Error as IdError, Ids};
 pub use lan_addresses::{AddressState, LanAddresses, NetworkAddresses};
-pub use lan_services::{ExternalPath, LanState, NoPath, ResolvedHop};
+pub use lan_services::{ExternalPath, Handover, LanState, NoPath, ResolvedHop};
 pub use overlay::{Link, MacKey, Remote, Underlay, VniRecord};
 pub use plan::error::PlanError;
 pub use plan::inventory::{Inventory, Retired};

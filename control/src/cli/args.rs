@@ -36,7 +36,8 @@ pub(super) enum Command {
     ///
     /// Notifies systemd when ready. SIGHUP reloads the configuration. SIGTERM stops the daemon but
     /// leaves the containers' devices in place for the next start; `heddle stop --detach` removes
-    /// them. HEDDLE_LOG sets the log level: error, warn, info (default), debug or trace.
+    /// them. SIGUSR1 stops it for a restart, without handing its addresses over to other hosts.
+    /// HEDDLE_LOG sets the log level: error, warn, info (default), debug or trace.
     Run {
         /// The configuration file. Default: /etc/heddle/heddle.toml, or without that the settings
         /// of `heddle setup`, which are kept in /var/lib/heddle/default.toml.
@@ -146,9 +147,22 @@ pub(super) enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Take this host out of service, and wait for its connections.
+    ///
+    /// Its floating addresses and its VIPs with failover move to other hosts, its routes for VIPs are
+    /// withdrawn, and its backends get new connections only while no others can. This lasts until
+    /// `heddle activate`, also across a reboot. The command fails if this host still has an address
+    /// at the time limit.
+    Drain {
+        /// How long to wait for the addresses and their open connections.
+        #[arg(long, value_name = "DURATION", default_value = "60s")]
+        timeout: config::units::Interval,
+    },
+    /// Return a drained host to service.
+    Activate,
     /// Stop the running daemon and wait for it to exit.
     ///
-    /// Containers keep their devices for the next start.
+    /// Other hosts take its addresses over at once. Containers keep their devices for the next start.
     Stop {
         /// Also remove all devices that heddle created, and restore the cards. This works after a
         /// crash too, without a daemon.

@@ -11,7 +11,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("See connections, and restrict them", &["observe", "policy"]),
     ("Find a problem", &["explain", "show", "top", "trace", "capture", "replay"]),
     ("Generate traffic, and measure a network", &["gen", "perf"]),
-    ("Operate the daemon", &["reload", "upgrade", "stop", "uninstall", "fingerprint"]),
+    (
+        "Operate the daemon",
+        &["reload", "drain", "activate", "upgrade", "stop", "uninstall", "fingerprint"],
+    ),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
     ("Develop and package", &["schema", "completions", "man"]),
 ];

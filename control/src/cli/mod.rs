@@ -8,6 +8,7 @@ mod cluster;
 mod contracts;
 mod control;
 mod doctor;
+mod drain;
 mod explain;
 mod fingerprint;
 mod generate;
@@ -147,6 +148,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Explain(options) => explain::run(connect, options),
         Command::Capture(options) => capture::run(&connect()?, &options),
         Command::Reload { json } => control::reload(&connect()?, json),
+        Command::Drain { timeout } => drain::drain(&connect()?, timeout.duration()),
+        Command::Activate => drain::activate(&connect()?),
         Command::Stop { detach, config } => stop::run(&arguments.api, detach, config.as_deref()),
         Command::Upgrade { binary, json } => control::upgrade(&connect()?, binary, json),
         Command::Network(command) => objects::run(&connect()?, command),

@@ -31,7 +31,7 @@ pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
         endpoints(&status, "container", is_container),
         endpoints(&status, "guest", |row| row.is_guest),
         services(&status),
-        floating(&status),
+        holders(&status),
         problems(&status),
     ];
     print(Vec::from_iter(sections.into_iter().filter(|text| !text.is_empty())).join("\n"))
@@ -48,8 +48,9 @@ fn host(status: &Status) -> String {
     let underlay = status.underlay.as_ref().map(|text| format!(", {text}")).unwrap_or_default();
     let engines =
         if status.engines.is_empty() { "none".to_owned() } else { status.engines.join("; ") };
+    let drained = if status.drained { "; drained" } else { "" };
     format!(
-        "Host     {host}{underlay}; heddle {version}, up {uptime}\nCluster  {}\nEngines  {engines}\n",
+        "Host     {host}{underlay}; heddle {version}, up {uptime}{drained}\nCluster  {}\nEngines  {engines}\n",
         membership(&status.cluster)
     )
 }
@@ -136,14 +137,15 @@ fn services(status: &Status) -> String {
     section(columns, rows, "services")
 }
 
-fn floating(status: &Status) -> String {
-    let columns = ["floating address", "holder", "services"].map(|heading| (heading, Left));
+fn holders(status: &Status) -> String {
+    let columns = ["address", "holder", "services"].map(|heading| (heading, Left));
     // No other command lists the holders, so all rows are shown.
     let mut table = Table::new(&columns, "");
-    for row in &status.floating {
+    let rows = Vec::from_iter(status.floating.iter().chain(&status.failover));
+    for row in &rows {
         table.row([row.address.to_string(), list(&row.holder), list(&row.services)]);
     }
-    if status.floating.is_empty() { String::new() } else { table.to_string() }
+    if rows.is_empty() { String::new() } else { table.to_string() }
 }
 
 fn problems(status: &Status) -> String {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use api::metrics::Metrics;
-use base::systemd::tell_systemd;
+use base::systemd::{feed_watchdog, tell_systemd};
 use base::unix_socket::Socket;
 use cluster::ClusterEvent;
 use daemon::hot_restart::{self, UpgradeRequest};
@@ -33,6 +33,8 @@ use super::{RunError, spoofing};
 /// table update.
 const SNOOPING_INTERVAL: Duration = Duration::from_millis(5);
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stop waits for other hosts to take its addresses. keepalived needs most of this time.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Removing thousands of devices takes longer than the unit's `TimeoutStopSec`.
 const DETACH_TIMEOUT_US: u32 = 600_000_000;
 
@@ -40,6 +42,7 @@ pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
+    restart: Signal,
 }
 
 impl Signals {
@@ -49,6 +52,7 @@ impl Signals {
             terminate: signal(SignalKind::terminate()).map_err(signal_error)?,
             interrupt: signal(SignalKind::interrupt()).map_err(signal_error)?,
             hangup: signal(SignalKind::hangup()).map_err(signal_error)?,
+            restart: signal(SignalKind::user_defined1()).map_err(signal_error)?,
         })
     }
 }
@@ -127,7 +131,14 @@ impl EventLoop {
         let guest_signal = daemon.borrow().switch().plane.guest_signal();
         let saturation_signal = daemon.borrow().switch().plane.saturation_signal();
         let mut pacing = Pacing::start(daemon.borrow().switch());
+        let mut stop = None;
         loop {
+            if let Some((mode, deadline)) = stop
+                && (Instant::now() >= deadline || !daemon.borrow().awaits_successor())
+            {
+                daemon.borrow_mut().resign();
+                return Ok(mode);
+            }
             let is_idle =
                 pacing.is_idle(daemon.borrow().switch()) && !daemon.borrow().has_failover();
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
@@ -135,10 +146,21 @@ impl EventLoop {
             let probe_due = daemon.borrow().next_reachability_probe();
             let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
+            let election_due = daemon.borrow().next_election_step().map(Instant::from_std);
             tokio::select! {
-                mode = shutdown.requested() => return Ok(mode),
-                _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
-                _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
+                mode = shutdown.requested(), if stop.is_none() => {
+                    if mode == ShutdownMode::Failed {
+                        return Ok(mode);
+                    }
+                    daemon.borrow_mut().begin_stop()?;
+                    stop = Some((mode, Instant::now() + HANDOVER_TIMEOUT));
+                }
+                _ = self.signals.terminate.recv() => shutdown.request(ShutdownMode::Leave),
+                _ = self.signals.interrupt.recv() => shutdown.request(ShutdownMode::Leave),
+                _ = self.signals.restart.recv() => return Ok(ShutdownMode::Leave),
+                () = sleep_until(election_due.unwrap_or(snooped_at)), if election_due.is_some() => {
+                    daemon.borrow_mut().maintain_lans()?;
+                }
                 _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon)))),
                 () = pacing.change_signal.notified() => pacing.postpone_idle(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().reconcile_devices()?,
@@ -157,9 +179,9 @@ impl EventLoop {
                     daemon.borrow_mut().apply_cluster_events([]);
                 }
                 Some(scrape) = self.metrics.wish() => self.metrics.fulfil(scrape, &daemon.borrow()),
-                Some(request) = self.api.upgrade_requests.recv() => {
+                Some(request) = self.api.upgrade_requests.recv(), if stop.is_none() => {
                     if let Some(pid) = self.upgrade(request) {
-                        tell_systemd(&[NotifyState::MainPid(pid)]);
+                        tell_systemd(&[NotifyState::Watchdog, NotifyState::MainPid(pid)]);
                         return Ok(ShutdownMode::Succeeded);
                     }
                 }
@@ -252,6 +274,7 @@ fn serve_sessions(daemon: &mut Daemon, readiness: &pipe::Receiver) -> Result<(),
 }
 
 fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
+    feed_watchdog();
     if is_idle {
         daemon.reconcile_devices()?;
     }

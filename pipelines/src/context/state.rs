@@ -70,9 +70,8 @@ pub struct WorkerState {
     pub flow_reads: Cell<Reads>,
     /// The MAC addresses that this worker has moved, and whose offloaded flows it has yet to revoke.
     pub moved_macs: fdb::KeyFilter,
-    /// Set when a stage replaces the payload of the current packet, which the flow cache cannot
-    /// repeat.
-    pub has_new_payload: bool,
+    /// Set when the flow cache must not repeat what a stage does to the current packet.
+    pub is_unrepeatable: bool,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,
 }
@@ -144,7 +143,7 @@ impl WorkerState {
             moved_macs: fdb::KeyFilter::default(),
             connection_reads: Cell::default(),
             flow_reads: Cell::default(),
-            has_new_payload: false,
+            is_unrepeatable: false,
             watch: None,
         }
     }

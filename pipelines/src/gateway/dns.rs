@@ -41,7 +41,7 @@ pub(super) fn repeat_response(
     let entry = responses.find(key, state.now)?;
     write_response(packet, &ends, *query.first_chunk()?, entry.after_id()?)?;
     responses.count_repeat(&entry);
-    state.has_new_payload = true;
+    state.is_unrepeatable = true;
     Some(())
 }
 

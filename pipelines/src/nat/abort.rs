@@ -121,7 +121,7 @@ pub fn probes<'a>(
             }
             if tables.is_reversed(connection)
                 || connections.find(&request_lookup, now).is_some()
-                || tables.lan(segment).is_some_and(|lan| lan.is_standby(service.address))
+                || tables.lan(segment).is_some_and(|lan| lan.refuses(service.address))
             {
                 return [None, None];
             }

@@ -6,11 +6,11 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::ethernet;
+use dataplane::wire::{ethernet, protocol};
 
 use super::published::{self, RELAY_MAC};
 use super::translate::{is_remote, is_via_host_port};
-use super::{client_snat, lan, other_network, stateless};
+use super::{client_snat, handover, lan, other_network, stateless};
 use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -24,7 +24,7 @@ use crate::packet::rewrite::Ends;
 use crate::tables::conntrack::{Connection, Lookup, Target};
 use crate::tables::maps::Neighbor;
 use crate::tables::published::{Frontend, Published};
-use crate::tables::services::{Lan, Listener};
+use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
 /// Translates an ICMP error that quotes a translated packet. Returns the frame's new MAC addresses.
@@ -81,11 +81,13 @@ pub(crate) fn translate<T: Trace>(
                 error.inner_tuple.destination,
                 Target::ToService(error.inner_tuple.source),
             );
-            let is_standby = |lan: &Lan| lan.is_standby(error.inner_tuple.source.address);
-            if error.addrs.destination.address == error.inner_tuple.source.address
-                && !tables.lan(from.segment).is_some_and(is_standby)
-                && let Some(backend) = stateless::hashed_backend(state, tables, &request)
-            {
+            let vip = error.inner_tuple.source.address;
+            let is_served = error.addrs.destination.address == vip
+                && !tables.lan(from.segment).is_some_and(|lan| lan.refuses(vip));
+            if is_served && error.inner.protocol == protocol::TCP {
+                handover::pass(state, tables, from, addresses, vip, packet)?;
+            }
+            if is_served && let Some(backend) = stateless::hashed_backend(state, tables, &request) {
                 return lan::send_to_backend::<T>(state, tables, from, backend, addresses, packet);
             }
         }

@@ -11,6 +11,7 @@ pub(crate) mod client_snat;
 mod connect;
 mod errors;
 pub(crate) mod ftp;
+pub mod handover;
 pub(crate) mod lan;
 pub(crate) mod lan_neighbors;
 mod other_network;

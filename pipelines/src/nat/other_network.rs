@@ -97,7 +97,7 @@ fn send_to_client<T: Trace>(
     send::<T>(state, tables, from, (segment, endpoint.unwrap_or(mac)), packet)
 }
 
-/// Sends a frame from the gateway of another network than the ingress port's.
+/// Sends a frame from the gateway of any network, without the later steps of the ingress port's.
 #[inline(never)]
 pub(super) fn send<T: Trace>(
     state: &mut WorkerState,

@@ -11,7 +11,7 @@ use zerocopy::FromBytes;
 
 use super::connect::{Request, end_needless_remapping, find_or_create};
 use super::published::RELAY_MAC;
-use super::{abort, client_snat, errors, lan, lan_neighbors, other_network, published};
+use super::{abort, client_snat, errors, handover, lan, lan_neighbors, other_network, published};
 use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -228,9 +228,15 @@ fn translate_request<T: Trace>(
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     let event = Event::of(flow.tcp_flags, true);
     let lan = services.lan();
-    if lan.is_some_and(|lan| lan.is_standby(destination.address)) {
+    if lan.is_some_and(|lan| lan.refuses(destination.address)) {
         return Break(Verdict::Drop(drops::VIP_STANDBY));
     }
+    let addresses = match lan {
+        Some(lan) => {
+            handover::receive(state, tables, (services, lan), from, addresses, &flow, packet)?
+        }
+        None => addresses,
+    };
     let find_service =
         || services.find(listener).filter(|_| !is_reply_to_vip(state, tables, from, &flow));
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;

@@ -25,7 +25,11 @@ enum Mode {
 }
 
 fn put_service(tables: &mut Tables, mode: Mode, is_standby: bool) {
-    put_machine(tables, (MACHINE, MACHINE_MAC), mode, is_standby);
+    put_service_with(tables, mode, is_standby, identity);
+}
+
+fn put_service_with(tables: &mut Tables, mode: Mode, is_standby: bool, edit: fn(Lan) -> Lan) {
+    put_machine(tables, (MACHINE, MACHINE_MAC), mode, is_standby, edit);
 }
 
 fn put_machine(
@@ -33,6 +37,7 @@ fn put_machine(
     (address, next_hop): ((IpAddr, u16), MacAddr),
     mode: Mode,
     is_standby: bool,
+    edit: fn(Lan) -> Lan,
 ) {
     let backend = Backend { socket: socket(address), mac: next_hop, weight: 1 };
     let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(TCP) };
@@ -45,7 +50,7 @@ fn put_machine(
     let service = Arc::new(service.with_direct_routing(mode == Mode::Direct));
     let services = Services::new([(listener, service)], []);
     tables.segment_mut(LEARNING).services =
-        Some(Arc::new(services.with_lan(Some(lan), &Services::default())));
+        Some(Arc::new(services.with_lan(Some(edit(lan)), &Services::default())));
     tables.port_mut(card()).features = Features::CARD;
 }
 
@@ -189,6 +194,56 @@ fn standby_drops_requests_and_keeps_its_connections() {
     let tables = bench.tables();
     bench.abort_nat(|connection| tables.serves(connection));
     assert_eq!(bench.phases(), [Phase::Opening]);
+}
+
+const PREDECESSOR: MacAddr = MacAddr([2, 0, 0, 0, 0, 68]);
+
+const fn passed(hops: u8) -> MacAddr {
+    MacAddr([0x0a, 0x68, 0x64, hops, GATEWAY.0[4], GATEWAY.0[5]])
+}
+
+#[test]
+fn holder_passes_its_predecessor_only_the_segments_without_an_entry() {
+    let mut bench = balancer(Mode::Dnat);
+    let to_predecessor = |lan: Lan| {
+        lan.with_handovers(
+            vec![],
+            vec![(VIP.0.into(), PREDECESSOR), (MACHINE.0.into(), PREDECESSOR)],
+        )
+    };
+    bench.change(|tables| put_service_with(tables, Mode::Dnat, false, to_predecessor));
+    let sender = (PREDECESSOR, [10, 0, 9, 68]);
+    bench.send(card(), &arp(ArpOperation::REQUEST, PREDECESSOR, sender, sender.1));
+    let ack = |macs, ends| segment(macs, ends, Some(ACK), 0);
+    for (source, ends) in [(ROUTER, [CLIENT, VIP]), (MACHINE_MAC, [MACHINE, CLIENT])].repeat(3) {
+        let forwarded = bench.send(card(), &ack([source, GATEWAY], ends)).only(card());
+        assert_eq!(forwarded, ack([passed(1), PREDECESSOR], ends));
+    }
+    bench.assert_no_allocation(card(), &from_client(ACK), 67);
+    let forwarded = bench.send(card(), &ack([passed(2), GATEWAY], [CLIENT, VIP])).only(card());
+    assert_eq!(forwarded, ack([passed(3), PREDECESSOR], [CLIENT, VIP]));
+    bench
+        .send(card(), &ack([passed(3), GATEWAY], [CLIENT, VIP]))
+        .assert_dropped("connection_ended");
+    assert_eq!(bench.phases(), []);
+
+    bench.send(card(), &from_client(SYN));
+    let forwarded = bench.send(card(), &from_client(ACK)).only(card());
+    assert_eq!(forwarded, ack([GATEWAY, MACHINE_MAC], [CLIENT, MACHINE]));
+}
+
+#[test]
+fn previous_holder_answers_a_passed_segment_to_the_clients_router() {
+    let mut bench = balancer(Mode::Dnat);
+    bench.send(card(), &from_client(SYN));
+    let finish = |lan: Lan| lan.with_handovers(vec![VIP.0.into()], vec![]);
+    bench.change(|tables| put_service_with(tables, Mode::Dnat, true, finish));
+    let ack = |macs, ends| segment(macs, ends, Some(ACK), 0);
+    let forwarded = bench.send(card(), &ack([passed(1), GATEWAY], [CLIENT, VIP])).only(card());
+    assert_eq!(forwarded, ack([GATEWAY, MACHINE_MAC], [CLIENT, MACHINE]));
+    let forwarded =
+        bench.send(card(), &ack([MACHINE_MAC, GATEWAY], [MACHINE, CLIENT])).only(card());
+    assert_eq!(forwarded, ack([GATEWAY, ROUTER], [VIP, CLIENT]));
 }
 
 #[test]

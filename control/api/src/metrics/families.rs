@@ -245,6 +245,11 @@ fn write_vips(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.family("service_vip_held", help, samples(|vip| vip.is_held));
     let help = "Whether the VIP is announced by a route, so that several hosts may hold it.";
     page.family("service_vip_routed", help, samples(|vip| vip.is_routed));
+    page.add_value(
+        "drained",
+        "Whether this host is out of service.",
+        u8::from(snapshot.is_drained),
+    );
 }
 
 fn entry_samples(counts: &EntryCounts) -> impl Iterator<Item = ([Label<'static>; 2], &usize)> {

@@ -38,6 +38,7 @@ pub(super) struct MetricsSnapshot {
     pub(super) services: services::View,
     pub(super) backend_totals: Vec<services::Totals>,
     pub(super) vips: Vec<Vip>,
+    pub(super) is_drained: bool,
     /// For each kind of object, how many have no series because they exceed `MAX_OBJECTS_PER_KIND`.
     pub(super) omitted_counts: BTreeMap<&'static str, usize>,
     pub(super) mac_learning: Learned,
@@ -186,6 +187,7 @@ impl MetricsSnapshot {
             let services = report.services.into_iter().filter_map(|name| model.services.get(&name));
             services.map(move |service| Vip::new(service, report.address, report.is_held_here))
         });
+        self.is_drained = daemon.is_drained();
         self.vips = self.limited_rows("vips", vips.chain(floating), |row| row);
         self.services = services::View::of_services(switch, listed_services.into_iter());
     }

@@ -13,7 +13,7 @@ use crate::cluster::{HostRemoval, Join, Leave, Pools, Recover, RoleChange, Setti
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
 use crate::response::NDJSON_TYPE;
-use crate::route::{KINDS, Stop, segment_and_topic};
+use crate::route::{Drain, KINDS, Stop, segment_and_topic};
 use crate::secrets::Secrets;
 use crate::show::Topic;
 use crate::swarm::{
@@ -167,7 +167,7 @@ fn swarm_routes() -> Vec<Operation> {
         put("network", "Report a network whose addresses the swarm assigns.")
             .body(request::<SwarmNetwork>()),
         put("nodes", "Record a member's swarm node. Requires root.").body(request::<Binding>()),
-        put("drained", "Replace the swarm nodes that hold no floating address.")
+        put("drained", "Replace the swarm nodes whose hosts are drained.")
             .body(request::<crate::swarm::Drained>()),
         put("leaving", "Give up this host's floating addresses, or allow them again.")
             .body(request::<crate::swarm::Leaving>()),
@@ -191,6 +191,16 @@ fn process_routes() -> Vec<Operation> {
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),
+        Operation::new(
+            "get",
+            "/v1/drain",
+            "Get what this host serves of the addresses that can move.",
+        )
+        .returns(response::<daemon::DrainProgress>()),
+        Operation::new("put", "/v1/drain", "Take this host out of service, or return it.")
+            .body(request::<Drain>())
+            .returns(response::<daemon::DrainProgress>())
+            .errors(&[500]),
         Operation::new("post", "/v1/stop", stop_summary)
             .body(request::<Stop>())
             .with_status(202)

@@ -61,6 +61,8 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get observe/summary",
     "get capture?port=all&count=0",
     "post reload",
+    r#"put drain {"drained": false}"#,
+    "get drain",
     "post cluster/init",
     "get cluster",
     r#"post cluster/token {"role": "worker", "rotate": true}"#,

@@ -8,7 +8,7 @@
 //! seed gives one reproducible run.
 
 mod disk;
-mod floating;
+mod election;
 mod host;
 mod invariants;
 mod linearizability;

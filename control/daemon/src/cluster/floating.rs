@@ -57,6 +57,10 @@ impl SharedState {
         &self.catalog.floating
     }
 
+    pub(crate) fn has_drained_nodes(&self) -> bool {
+        !self.catalog.floating.drained.is_empty()
+    }
+
     /// Whether a member's swarm node is drained.
     pub(crate) fn is_drained(&self, host: HostId) -> bool {
         let node = self.catalog.swarm_nodes.get(&host);

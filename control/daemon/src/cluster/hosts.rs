@@ -19,6 +19,8 @@ use super::data_paths::DataPaths;
 use crate::kind::network_with_vni;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// A drained host has a record in this table for each of its networks.
+pub(super) const DRAIN_TABLE: &str = "@drained";
 /// Load balancing avoids a host's backends once the host has been suspect for this long. Most
 /// suspicions are refuted sooner.
 pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
@@ -29,16 +31,6 @@ pub(super) enum GraceReason {
     /// The host's records were loaded from the cache file, and it has sent none since this host
     /// started.
     Unconfirmed,
-}
-
-/// Whether a member can hold a VIP. A later variant has the stronger claim.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Presence {
-    /// It is dead, or has been suspect for [`SUSPICION_DELAY`].
-    Lost,
-    /// This process has neither heard from it nor given it up.
-    Unknown,
-    Alive,
 }
 
 /// The state of the other cluster members: their records, and their liveness and grace periods,
@@ -61,16 +53,6 @@ impl RemoteHosts {
 
     pub(super) fn is_dead(&self, host: HostId) -> bool {
         matches!(self.liveness(host), Some((Liveness::Dead, _)))
-    }
-
-    pub(super) fn presence(&self, host: HostId, now: Instant) -> Presence {
-        let suspect_for = self.suspect_since.get(&host).map(|since| now - *since);
-        match (self.liveness(host), suspect_for) {
-            (Some((Liveness::Dead, _)), _) => Presence::Lost,
-            (_, Some(time)) if time >= SUSPICION_DELAY => Presence::Lost,
-            (Some((Liveness::Alive, _)), _) | (_, Some(_)) => Presence::Alive,
-            _ => Presence::Unknown,
-        }
     }
 
     /// Whether a host is dead, but its kernel may still forward offloaded flows.
@@ -155,8 +137,8 @@ impl RemoteHosts {
     }
 
     /// The hosts whose backends load balancing avoids. Backends on a dead host get no new
-    /// connections. Backends on a suspect host, or known only from the cache file, get them only as
-    /// a last resort.
+    /// connections. Backends on a suspect or drained host, or known only from the cache file, get
+    /// them only as a last resort.
     pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
         let is_past_delay = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
         let suspect_hosts =
@@ -166,7 +148,8 @@ impl RemoteHosts {
         let dead_hosts = self.liveness.keys().filter(|host| self.is_dead(**host));
         let hosts =
             suspect_hosts.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead_hosts);
-        hosts.map(|&host| {
+        let drained = self.records.iter().filter(|(_, it)| it.data(DRAIN_TABLE).next().is_some());
+        hosts.chain(drained.map(|(host, _)| host)).map(|&host| {
             (host, if self.is_dead(host) { Avoidance::Always } else { Avoidance::IfPossible })
         })
     }

@@ -65,7 +65,7 @@ pub(super) struct PublishedRecords {
     services: Map<String, Arc<Service>>,
     plugin_data: Map<DataKey, String>,
     host_items: Vec<Item>,
-    floating_items: Vec<Item>,
+    role_items: Vec<Item>,
     identities: super::identities::PublishedIdentities,
     /// The records of services whose ownership has moved to the cluster, each with the time of the
     /// transfer.
@@ -89,10 +89,10 @@ impl PublishedRecords {
         self.snapshot.records.changes(&old_records).next().is_some()
     }
 
-    /// Updates the records of the floating addresses that this host holds, after [`Self::update`].
-    /// Returns whether they changed.
-    pub(super) fn update_floating(&mut self, items: Vec<Item>) -> bool {
-        let old_items = std::mem::replace(&mut self.floating_items, items.clone());
+    /// Updates the records of this host's floating addresses and of its drain, after
+    /// [`Self::update`]. Returns whether they changed.
+    pub(super) fn update_role(&mut self, items: Vec<Item>) -> bool {
+        let old_items = std::mem::replace(&mut self.role_items, items.clone());
         let has_changed = old_items != items;
         replace_items(&mut self.snapshot.records, old_items, items);
         has_changed

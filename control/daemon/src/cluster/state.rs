@@ -11,12 +11,13 @@ use cluster::raft::view::View;
 use cluster::{NodeInfo, Thread};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
+use model::Avoidance;
 use model::Inventory;
 use model::objects::{Change, Model};
 
 use super::catalog::Catalog;
 use super::convergence::ConvergenceProbes;
-use super::hosts::{Presence, RemoteHosts};
+use super::hosts::{DRAIN_TABLE, RemoteHosts};
 use super::local_records::{PublishedRecords, host_mac};
 use super::moves::VacatedAddresses;
 use super::swarm_node::SwarmNode;
@@ -40,6 +41,7 @@ pub(crate) struct ClusterState {
     pub(super) published: Option<PublishedRecords>,
     /// The floating addresses that this host holds, each with the network of one of its services.
     pub(super) held_addresses: BTreeMap<IpAddr, String>,
+    is_drained: bool,
     pub(super) releases: PendingReleases,
     pub(super) vacated: VacatedAddresses,
     pub(super) warnings: WarnOnce,
@@ -88,6 +90,7 @@ impl ClusterState {
             tunnels: TunnelMonitor::default(),
             published: None,
             held_addresses: BTreeMap::new(),
+            is_drained: false,
             releases: PendingReleases::default(),
             vacated: VacatedAddresses::default(),
             warnings: WarnOnce::default(),
@@ -124,13 +127,11 @@ impl ClusterState {
         values
     }
 
-    /// The presence of the member with this name. One that has left the cluster is lost.
-    pub(crate) fn presence(&self, name: &str, now: Instant) -> Presence {
-        let members = &self.shared.view.members;
-        match members.iter().find(|(_, member)| member.name == name) {
-            Some((host, _)) => self.hosts.presence(*host, now),
-            None if members.is_empty() => Presence::Unknown,
-            None => Presence::Lost,
+    pub(crate) fn set_drained(&mut self, local: &mut LocalState, is_drained: bool) {
+        if std::mem::replace(&mut self.is_drained, is_drained) != is_drained {
+            tracing::info!("this host is {}", if is_drained { "drained" } else { "in service" });
+            self.avoid_unreachable(local, Instant::now());
+            self.publish_records(local);
         }
     }
 
@@ -141,7 +142,8 @@ impl ClusterState {
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
         // If a peer appears in both lists, the later entry wins: its liveness takes precedence over
         // its tunnel's state.
-        let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
+        let own = self.is_drained.then(|| (Avoidance::OWN_HOST.to_owned(), Avoidance::IfPossible));
+        let peers = self.tunnels.peers_to_avoid().chain(peers).chain(own).collect();
         let Some(plan) = local.switch.inventory.plan_avoidance(peers) else { return };
         let result = local.switch.execute_plan(plan);
         if let Err(error) = local.exit_on_error(result) {
@@ -206,9 +208,12 @@ impl ClusterHooks for ClusterState {
         let mac = host_mac(local.fingerprint());
         let has_changed = published.update(model, &local.plugin_data().records, mac);
         let has_new_identities = published.update_identities(model, self.hosts.records.values());
-        let has_new_addresses =
-            published.update_floating(super::floating::records(model, &self.held_addresses));
-        if has_changed || has_new_identities || has_new_addresses || is_first {
+        let mut items = super::floating::records(model, &self.held_addresses);
+        let drained_vnis = published.snapshot.networks.iter().filter(|_| self.is_drained);
+        items
+            .extend(drained_vnis.map(|vni| super::identities::item(*vni, DRAIN_TABLE, "host", "")));
+        let has_new_role = published.update_role(items);
+        if has_changed || has_new_identities || has_new_role || is_first {
             self.thread.tell(published.snapshot.clone());
             self.probes.set_joined_vnis(&published.snapshot.networks);
         }

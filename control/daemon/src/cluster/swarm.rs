@@ -47,7 +47,7 @@ pub struct SwarmDefinitions {
     shared_ports: bool,
     /// One entry for each service and network.
     services: Vec<SwarmDefinition>,
-    /// The IDs of the nodes that are recorded as drained. Null without floating addresses.
+    /// The IDs of the nodes that are recorded as drained. Null outside a cluster.
     drained: Option<BTreeSet<String>>,
 }
 
@@ -236,7 +236,7 @@ impl SharedState {
         SwarmDefinitions {
             shared_ports: true,
             services: self.catalog.services.values().filter_map(describe).collect(),
-            drained: (!floating.ranges.is_empty()).then(|| floating.drained.clone()),
+            drained: (!self.view.members.is_empty()).then(|| floating.drained.clone()),
         }
     }
 }

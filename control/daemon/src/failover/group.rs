@@ -1,107 +1,161 @@
-//! The services of a network that have the same failover key, and so one holder. Their hosts tell
-//! each other on the LAN what they can serve.
+//! This host's part in the election for VIPs that move together. Notices carry the claims, and hosts
+//! whose VIPs overlap are in one election, whatever their failover keys say.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use base::hash::fnv1a;
-use config::service::Failover;
-use protocols::guest::notice::Offer;
+use cluster::HostId;
+use cluster::election::{CLAIM_LIFETIME, Claim, Election, Fitness, Health, PAUSE_LIFETIME, Stage};
+use protocols::guest::notice::{FailoverNotice, Offer};
 
-use super::election::Link;
-use crate::cluster::Presence;
+use super::handover::Succession;
 
 /// The least time between two equal notices. The caller polls every 200 ms.
-const NOTICE_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a notice holds even if gossip has lost its host, and how long a host waits for notices.
-const MIN_LIFETIME: Duration = Duration::from_secs(1);
-/// How long a notice holds while its host is alive.
-pub(super) const LIFETIME: Duration = Duration::from_secs(3);
-/// The same before a hot restart, during which no notices are sent.
-pub(super) const MAX_LIFETIME: Duration = Duration::from_secs(30);
+const NOTICE_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_HOSTS: usize = 256;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Group {
+    /// With keepalived, this host only follows it.
+    pub(super) election: Election,
+    /// The hash of each VIP, with the name of its network.
+    pub(super) addresses: BTreeMap<u32, String>,
+    /// The VIP by which another host's notice has last matched. This host's notices have it too.
+    pub(super) shared_address: Option<u32>,
+    /// The numbers of the `failover_hosts`.
+    pub(super) hosts: Vec<u64>,
     /// Since when the network has a link.
-    link_since: Option<Instant>,
-    /// What this host can serve.
-    pub(super) own: Offer,
+    pub(super) link_since: Option<Instant>,
+    /// This host's next notice.
+    pub(super) own: FailoverNotice,
     /// The latest notice that this host has sent.
-    sent: Option<(Offer, Instant)>,
-    /// The latest notice of each other host, with its arrival and its lifetime.
-    heard: BTreeMap<u64, (Offer, Instant, Duration)>,
+    pub(super) sent: Option<(FailoverNotice, Instant)>,
+    /// The current notice of each other host, with its expiry.
+    pub(super) heard: BTreeMap<u64, (FailoverNotice, Instant)>,
+    pub(super) succession: Succession,
+    last_expiry: Instant,
 }
 
-/// The number by which notices name the services with this key.
-pub(super) fn id_of(failover: &Failover) -> u64 {
-    match failover {
-        Failover::Hosts(hosts) => fnv1a(hosts.join(" ").bytes()),
-        Failover::Keepalived(instance) => fnv1a(format!("keepalived: {instance}").bytes()),
-    }
+pub(super) fn fitness_of(notice: &FailoverNotice) -> Fitness {
+    let Offer { has_results, serving: count, digest, .. } = notice.offer;
+    let health = Health { is_pending: !has_results, count, digest };
+    let (is_leaving, place) = (notice.leaves, Some(notice.place.unwrap_or(u8::MAX)));
+    Fitness { served: (count > 0).into(), has_backend: false, is_leaving, place, health }
 }
 
 impl Group {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { link_since: Some(now), own: Offer::default(), sent: None, heard: BTreeMap::new() }
-    }
-
-    /// Records whether the network has a link. Returns whether that has just come back.
-    pub(super) fn set_link(&mut self, has_link: bool, now: Instant) -> bool {
-        let has_returned = has_link && self.link_since.is_none();
-        self.link_since = has_link.then(|| self.link_since.unwrap_or(now));
-        self.heard.retain(|_, (_, time, lifetime)| has_link && now < *time + *lifetime);
-        has_returned
-    }
-
-    pub(super) fn link(&self, now: Instant) -> Link {
-        match self.link_since {
-            None => Link::Down,
-            Some(since) if now < since + MIN_LIFETIME => Link::Listening,
-            Some(_) => Link::Up,
+    pub(super) fn new(election: Election, succession: Succession, now: Instant) -> Self {
+        let (addresses, shared_address, hosts, own, sent, heard) = Default::default();
+        let (link_since, last_expiry) = (Some(now), now);
+        Self {
+            election,
+            addresses,
+            shared_address,
+            hosts,
+            link_since,
+            own,
+            sent,
+            heard,
+            succession,
+            last_expiry,
         }
     }
 
-    /// Records a notice. Returns whether it says anything new.
-    pub(super) fn hear(
-        &mut self,
-        host: u64,
-        offer: Offer,
-        lifetime: Duration,
-        now: Instant,
-    ) -> bool {
-        if self.heard.len() >= MAX_HOSTS && !self.heard.contains_key(&host) {
+    /// Forgets the expired notices. Without a link, this host cannot know whether another has taken
+    /// over, and so begins to listen again.
+    pub(super) fn expire(&mut self, has_link: bool, now: Instant) {
+        self.link_since = has_link.then(|| self.link_since.unwrap_or(now));
+        // After a stall, the notices that would have renewed them are still queued.
+        let pause = now - std::mem::replace(&mut self.last_expiry, now);
+        let stall = if pause > CLAIM_LIFETIME / 2 { pause } else { Duration::ZERO };
+        self.heard.values_mut().for_each(|(_, expiry)| *expiry += stall);
+        self.heard.retain(|_, (_, expiry)| has_link && now < *expiry);
+        if !has_link {
+            self.election = Election::new(HostId(self.own.host), true, now);
+        }
+    }
+
+    /// Whether this host's link or process is so new that it may not have heard all others.
+    pub(super) fn is_listening(&self, now: Instant) -> bool {
+        self.link_since.is_none_or(|since| now < since + CLAIM_LIFETIME)
+    }
+
+    pub(super) fn others(&self) -> impl Iterator<Item = &FailoverNotice> + Clone {
+        self.heard.values().map(|(notice, _)| notice)
+    }
+
+    pub(super) fn place_of(&self, host: u64) -> Option<u8> {
+        let index = self.hosts.iter().position(|other| *other == host)?;
+        Some(index.try_into().unwrap_or(u8::MAX))
+    }
+
+    /// Whether all listed hosts are heard, and none claims the VIPs.
+    pub(super) fn is_vacant(&self) -> bool {
+        self.hosts.iter().all(|host| *host == self.own.host || self.heard.contains_key(host))
+            && !self.others().any(|other| other.offer.holds || other.probes)
+    }
+
+    /// Handles a notice if it is for these VIPs. Returns whether this host has to react.
+    pub(super) fn hear(&mut self, notice: &FailoverNotice, now: Instant) -> bool {
+        let hashes = notice.addresses.iter().map(|(hash, _)| *hash);
+        let shared = hashes.filter(|hash| self.addresses.contains_key(hash)).min();
+        let has_same_key = notice.addresses.is_empty() && notice.group == self.own.group;
+        let has_room = self.heard.len() < MAX_HOSTS || self.heard.contains_key(&notice.host);
+        if !has_room || shared.is_none() && !has_same_key {
             return false;
         }
-        let old = self.heard.insert(host, (offer, now, lifetime.clamp(MIN_LIFETIME, MAX_LIFETIME)));
-        let is_new = old.is_none_or(|(old, ..)| old != offer);
-        if is_new {
-            // That host may have just started, and wait for this one's notice.
+        self.shared_address = shared.or(self.shared_address);
+        let place = if has_same_key { self.place_of(notice.host) } else { notice.place };
+        let notice = &FailoverNotice { place, ..notice.clone() };
+        let lifetime = notice.lifetime.min(PAUSE_LIFETIME);
+        let old = self.heard.insert(notice.host, (notice.clone(), now + lifetime)).map(|it| it.0);
+        let stage = match notice.offer.holds {
+            true => Some(Stage::Holding),
+            false if notice.probes => Some(Stage::Probing),
+            false => old.as_ref().is_none_or(|old| old.offer.holds).then_some(Stage::Resigned),
+        };
+        if let Some(stage) = stage {
+            let (host, fitness) = (HostId(notice.host), fitness_of(notice));
+            self.election.on_claim(Claim { host, stage, fitness, lifetime }, now);
+        }
+        if old.is_none() {
             self.sent = None;
         }
-        is_new
-    }
-
-    /// What a host has last said, unless that has expired.
-    pub(super) fn offer_of(&self, host: u64, presence: Presence, now: Instant) -> Option<Offer> {
-        let &(offer, time, lifetime) = self.heard.get(&host)?;
-        let lifetime = if presence == Presence::Lost { MIN_LIFETIME } else { lifetime };
-        (now < time + lifetime).then_some(offer)
-    }
-
-    /// What all hosts have recently said, when nothing else tells whether they are alive.
-    pub(super) fn recent_offers(&self, now: Instant) -> Vec<Offer> {
-        self.heard.keys().filter_map(|host| self.offer_of(*host, Presence::Lost, now)).collect()
+        old.as_ref() != Some(notice) || stage.is_some() && self.own.offer.holds
     }
 
     /// Whether a notice is due, which then counts as sent.
     pub(super) fn poll_notice(&mut self, now: Instant) -> bool {
-        let is_due = self
-            .sent
-            .is_none_or(|(offer, time)| offer != self.own || now >= time + NOTICE_INTERVAL);
+        let is_current = |(sent, time): &(_, _)| *sent == self.own && now < *time + NOTICE_INTERVAL;
+        let is_due = !self.sent.as_ref().is_some_and(is_current);
         if is_due {
-            self.sent = Some((self.own, now));
+            self.sent = Some((self.own.clone(), now));
         }
         is_due
+    }
+
+    /// Why this host should not hold the VIPs now, if that is so and keepalived elects the holder.
+    pub(super) fn unreadiness(&self, now: Instant) -> Option<&'static str> {
+        // keepalived applies its own priorities.
+        let own = Fitness { place: Some(0), ..fitness_of(&self.own) };
+        let rival = |notice| Fitness { place: Some(1), ..fitness_of(notice) };
+        let mut holders = self.others().filter(|it| it.offer.holds).map(rival).peekable();
+        if self.link_since.is_none() {
+            Some("its network has no link")
+        } else if self.others().any(|other| rival(other).serves_more_than(own)) {
+            Some("no backend is healthy here, but another host has one")
+        } else if self.others().any(|other| rival(other).may_replace(own)) {
+            Some("this host is drained or stopping")
+        } else if self.own.offer.holds {
+            None
+        } else if self.is_listening(now) && holders.peek().is_none() {
+            Some("it has not listened for a holder yet")
+        } else if holders.all(|holder| own.may_replace(holder)) {
+            None
+        } else if own.health.is_pending {
+            Some("the health of its backends is not known yet")
+        } else {
+            Some("the holder has other healthy backends")
+        }
     }
 }

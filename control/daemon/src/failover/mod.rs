@@ -1,223 +1,221 @@
-//! Decides which services' VIPs this host holds: by keepalived's states, or by the liveness and the
-//! notices of cluster members.
+//! Decides which services' VIPs this host holds: by [the election](cluster::election), or by
+//! keepalived's states.
 
-mod election;
 mod group;
+mod handover;
 mod keepalived;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use base::hash::fnv1a;
-use config::ServiceConfig;
+use base::state_files::LANS;
+use cluster::HostId;
+use cluster::election::{CLAIM_LIFETIME, Election, PAUSE_LIFETIME};
+use config::service;
 use dataplane::ids::PortId;
+use model::LanState;
 use model::objects::{Model, Network, Service};
 use protocols::guest::Event;
-use protocols::guest::notice::{Notice, Offer};
+use protocols::guest::notice::{FailoverNotice, MAX_FAILOVER_ADDRESSES, Notice, Offer};
 use switch::SwitchError;
 
 use crate::Daemon;
-use crate::cluster::Presence;
-use election::{Link, Rival};
-use group::Group;
+use group::{Group, fitness_of};
+use handover::Succession;
 use keepalived::{Keepalived, Role};
+pub use report::FailoverProblem;
 
 #[derive(Debug)]
 pub(crate) struct Failover {
     keepalived: Keepalived,
     groups: BTreeMap<GroupKey, Group>,
-    is_in_use: bool,
+    /// The services whose VIPs the previous process has held, until this one has its groups.
+    stored: BTreeSet<String>,
 }
 
-/// The host stack's port in a network, and the [number of a group](group::id_of).
+/// The host stack's port in a network, and a hash of the services' failover key.
 type GroupKey = (PortId, u64);
-
-/// Why a service's failover cannot work on this host.
-#[derive(Debug)]
-pub struct FailoverProblem {
-    /// What is wrong.
-    pub cause: String,
-    /// What to do.
-    pub fix: String,
-}
+type Services<'m> = [&'m Arc<Service>];
 
 impl Failover {
     pub(crate) fn restore(state_dir: &Path) -> Result<Self, crate::Error> {
         let keepalived = Keepalived::restore(state_dir)?;
-        Ok(Self { keepalived, groups: BTreeMap::new(), is_in_use: false })
+        let stored = LANS.load::<LanState>(state_dir).unwrap_or_default().held_services;
+        Ok(Self { keepalived, groups: BTreeMap::new(), stored })
     }
 }
 
 impl Daemon {
     /// Whether a service has failover, which needs [`Daemon::reconcile_devices`] several times a
     /// second.
-    pub const fn has_failover(&self) -> bool {
-        self.failover.is_in_use || self.floating.is_in_use()
+    pub fn has_failover(&self) -> bool {
+        !self.failover.groups.is_empty() || self.floating.is_in_use()
     }
 
-    /// Why a service's failover cannot work on this host, if it has failover and that is so.
-    pub fn failover_problem(&self, service: &str) -> Option<FailoverProblem> {
-        let config = &self.local.model().services.get(service)?.spec;
-        if let Some(instance) = config.keepalived_instance() {
-            return self.failover.keepalived.problem(instance, Instant::now());
-        }
-        let hosts = config.failover_hosts();
-        let own_name = self.member_name();
-        let is_member = |host: &&String| {
-            self.cluster_view().members.values().any(|member| member.name == **host)
-        };
-        let (cause, fix) = if !hosts.is_empty() && !hosts.contains(&own_name) {
-            (format!("`failover_hosts` lacks this host, `{own_name}`"), "add it".to_owned())
-        } else {
-            let stranger = hosts.iter().find(|host| !is_member(host))?;
-            let cause = format!("`{stranger}` of `failover_hosts` is no member of a cluster here");
-            (cause, "run `heddle cluster init` on one host and `heddle cluster join` on the others, or use the names of `heddle cluster status`".to_owned())
-        };
-        Some(FailoverProblem { cause, fix })
-    }
-
-    /// Why a service on a LAN should not be served by this host now, if that is so.
-    pub fn unreadiness(&self, name: &str) -> Option<&'static str> {
-        let model = self.local.model();
-        let service = model.services.get(name)?;
-        let network =
-            model.networks.get(&service.spec.network).filter(|it| model.can_have_lan(it))?;
-        if let Some(group) = self.group_of(service) {
-            let now = Instant::now();
-            return election::unreadiness(group.own, group.link(now), &group.recent_offers(now));
-        }
-        let readiness = self.switch().readiness(service);
-        let is_ready = match service.spec.route_table {
-            Some(table) => service.vips.iter().all(|vip| self.switch().has_vip_route(table, *vip)),
-            None => readiness.serving > 0,
-        };
-        match readiness {
-            _ if is_ready => None,
-            _ if !self.switch().has_lan_link(network) => Some("its network has no link"),
-            readiness if !readiness.has_results => {
-                Some("the health of its backends is not known yet")
-            }
-            _ => Some("no backend is healthy"),
-        }
-    }
-
-    /// A member in a service's `failover_hosts` that is alive, but whose notices do not arrive.
-    pub fn unheard_host<'s>(&self, service: &'s Service) -> Option<&'s str> {
+    /// When [`Daemon::maintain_lans`] is due for an election.
+    pub fn next_election_step(&self) -> Option<Instant> {
         let now = Instant::now();
-        let group = self.group_of(service).filter(|group| group.link(now) == Link::Up)?;
-        let own_name = self.member_name();
-        let mut others = service.spec.failover_hosts().iter().filter(|host| **host != own_name);
-        let is_unheard = |host: &&String| {
-            let rival = self.rival(group, host, false, now);
-            rival.presence == Presence::Alive && rival.offer.is_none()
-        };
-        others.find(is_unheard).map(String::as_str)
+        self.failover.groups.values().filter_map(|group| group.election.deadline(now)).min()
     }
 
-    fn group_of(&self, service: &Service) -> Option<&Group> {
-        self.failover.groups.get(&group_key(self.local.model(), service)?.1)
+    /// Whether this host holds VIPs that another host is ready to take over.
+    pub(crate) fn has_vip_successor(&self) -> bool {
+        self.failover.groups.values().filter(|group| group.own.offer.holds).any(|group| {
+            let own = fitness_of(&group.own);
+            group.others().any(|it| it.place.is_some() && fitness_of(it).may_replace(own))
+        })
     }
 
-    /// Takes and gives up VIPs, and maintains the services on LANs.
-    pub(crate) fn maintain_lans(&mut self) -> Result<(), SwitchError> {
+    /// Takes and gives up VIPs, and maintains the services on LANs. It fails when a worker is gone or
+    /// stuck.
+    pub fn maintain_lans(&mut self) -> Result<(), SwitchError> {
         let model = self.local.model().clone();
-        let groups = groups_of(&model);
-        self.failover.is_in_use = !groups.is_empty();
-        self.failover.groups.retain(|key, _| groups.contains_key(key));
         let now = Instant::now();
         if model.failover_services().any(|service| service.keepalived_instance().is_some()) {
             self.failover.keepalived.poll(now);
         }
-        let mut held_services = BTreeSet::new();
-        for (key, (network, services)) in &groups {
-            let has_link = self.switch().has_lan_link(network);
-            let links = networks_of(&model, services).map(|it| self.switch().has_lan_link(it));
-            let has_only_some_links = BTreeSet::from_iter(links).len() > 1;
-            let mut group = self.failover.groups.remove(key).unwrap_or_else(|| Group::new(now));
-            // Without a link, this host cannot know whether another has taken over.
-            let is_back = group.set_link(has_link, now);
-            let holds = services.iter().any(|service| model.holds_vips(&service.spec.name));
-            let spec = &services[0].spec;
-            let holds = holds && (!is_back || spec.keepalived_instance().is_some());
-            group.own = self.offer(services, holds);
-            if has_only_some_links {
-                group.own = Offer { holds, has_results: true, ..Offer::default() };
-            }
-            // Without a link, the VIPs would serve only this host's own endpoints. With one on
-            // another LAN, they would compete with a holder that this host does not hear.
-            let is_isolated = !has_link
-                && spec.keepalived_instance().is_none()
-                && (has_only_some_links
-                    || model.endpoints_of(&network.spec.name).all(|it| model.is_card(it)));
-            group.own.holds = !is_isolated && self.should_hold(spec, &group, now);
-            if group.own.holds {
-                held_services.extend(services.iter().map(|service| service.spec.name.clone()));
-            }
-            self.failover.groups.insert(*key, group);
+        let old_groups = std::mem::take(&mut self.failover.groups);
+        let (mut held_services, mut handovers) = (BTreeSet::new(), BTreeMap::new());
+        for (key, (network, services)) in groups_of(&model) {
+            let host = self.notice_senders()[usize::from(uses_keepalived(&services))];
+            let vips = services.iter().flat_map(|it| it.vips.iter().map(move |vip| (vip, it)));
+            let addresses =
+                BTreeMap::from_iter(vips.map(|(vip, it)| (hash_of(*vip), it.spec.network.clone())));
+            let overlaps = |old: &&Group| {
+                old.own.host == host && old.addresses.keys().any(|it| addresses.contains_key(it))
+            };
+            let mut candidates = old_groups.get(&key).into_iter().chain(old_groups.values());
+            let old = candidates.find(overlaps).cloned();
+            let mut group = old.unwrap_or_else(|| self.new_group(host, &services, now));
+            (group.addresses, group.own.host, group.own.group) = (addresses, host, key.1);
+            group.expire(self.switch().has_lan_link(network), now);
+            self.poll_group(&mut group, &services, now);
+            let names = services.iter().map(|service| service.spec.name.clone());
+            held_services.extend(names.clone().filter(|_| group.own.offer.holds));
+            let handover = Some(&group.succession.handover).filter(|it| **it != Default::default());
+            handovers.extend(names.filter_map(|name| Some((name, handover?.clone()))));
+            self.failover.groups.insert(key, group);
         }
-        self.local.switch.maintain_lans(held_services)?;
+        self.failover.stored.clear();
+        self.local.switch.maintain_lans(held_services, handovers)?;
         // After the announcements, so that the old holder yields once the LAN knows the new one.
-        for (key, (network, services)) in &groups {
-            if self.failover.groups.get_mut(key).is_some_and(|group| group.poll_notice(now)) {
-                self.send_offer(*key, network, &services[0].spec, group::LIFETIME);
-            }
+        if self.has_failover() || !old_groups.is_empty() {
+            self.send_notices(|group| group.poll_notice(now));
         }
         Ok(())
     }
 
-    /// Tells the other hosts that this one's notices may pause for a hot restart.
-    pub(crate) fn announce_hot_restart(&self) {
-        for (key, (network, services)) in groups_of(self.local.model()) {
-            self.send_offer(key, network, &services[0].spec, group::MAX_LIFETIME);
+    fn new_group(&self, host: u64, services: &Services<'_>, now: Instant) -> Group {
+        let (name, state) = (&services[0].spec.name, self.local.model().lan_state());
+        let is_held = state.held_services.contains(name);
+        let election = match self.failover.stored.contains(name) {
+            _ if is_held => Election::inherited(HostId(host), now),
+            true => Election::resumed(HostId(host), now),
+            false => Election::new(HostId(host), true, now),
+        };
+        let handover = state.handovers.get(name).cloned().unwrap_or_default();
+        let mut group = Group::new(election, Succession::new(handover, now), now);
+        group.own.offer.holds = is_held;
+        group
+    }
+
+    fn poll_group(&mut self, group: &mut Group, services: &Services<'_>, now: Instant) {
+        let model = self.local.model().clone();
+        let (spec, has_held) = (&services[0].spec, group.own.offer.holds);
+        group.hosts = spec.failover_hosts().iter().map(|name| number_of(name)).collect();
+        let place = group.place_of(group.own.host);
+        let has_links = networks_of(&model, services).all(|it| self.switch().has_lan_link(it));
+        let is_eligible = has_links && (place.is_some() || uses_keepalived(services));
+        group.own.place = is_eligible.then_some(place.unwrap_or(0));
+        group.own.offer = self.offer(if is_eligible { services } else { &[] });
+        (group.own.leaves, group.own.lifetime) = (self.is_leaving(), CLAIM_LIFETIME);
+        group.own.addresses = named_addresses(&model, group);
+
+        if group.is_vacant() {
+            group.election.on_vacancy(now);
         }
+        group.election.set_fitness(place.filter(|_| has_links).map(|_| fitness_of(&group.own)));
+        let actions = group.election.poll(now);
+        group.own.probes = group.election.is_claimed() && !group.election.is_held();
+        let role = |instance| self.failover.keepalived.role(instance, now);
+        group.own.offer.holds = match spec.keepalived_instance().map(role) {
+            Some(role) => role == Role::Master || role == Role::Unconfirmed && has_held,
+            None => group.election.is_held(),
+        };
+        if actions.claim.is_some() {
+            group.sent = None;
+        }
+        if actions.announces {
+            for network in networks_of(&model, services) {
+                self.local.switch.announce_vips_again(&network.spec.name);
+            }
+        }
+        let vips = || services.iter().flat_map(|service| service.vips.iter().copied());
+        let has_entries = || self.switch().tcp_connections_to(vips()).next().is_some();
+        group.follow_succession((has_held, has_links), has_entries, now);
+    }
+
+    /// Tells the other hosts that this one's notices may pause for a hot restart.
+    pub(crate) fn announce_hot_restart(&mut self) {
+        self.send_notices(|group| {
+            group.own.lifetime = PAUSE_LIFETIME;
+            true
+        });
+    }
+
+    /// Tells the other hosts that this one serves no VIP from now on.
+    pub(crate) fn resign_vips(&mut self) {
+        self.send_notices(|group| {
+            let own = &mut group.own;
+            (own.offer, own.place, own.probes, own.finishes) = Default::default();
+            true
+        });
     }
 
     /// Handles another host's notice. Endpoints could forge one, so it must come from a LAN.
     pub(crate) fn on_failover_notice(
         &mut self,
         &Event { subject: port, from, .. }: &Event,
-        notice: &Notice,
+        notice: &FailoverNotice,
     ) -> Result<(), SwitchError> {
-        let Notice::Failover { group, host, lifetime, offer } = *notice else { return Ok(()) };
-        let is_valid = self.switch().is_lan_card(from) && !self.notice_senders().contains(&host);
-        let key = (port, group);
-        let Some(group) = self.failover.groups.get_mut(&key).filter(|_| is_valid) else {
+        if !self.switch().is_lan_card(from) || self.notice_senders().contains(&notice.host) {
             return Ok(());
-        };
-        let is_new = group.hear(host, offer, lifetime, Instant::now());
-        if is_new && group.own.holds {
-            let model = self.local.model().clone();
-            let services = groups_of(&model).remove(&key).map(|(_, services)| services);
-            for network in networks_of(&model, &services.unwrap_or_default()) {
-                self.local.switch.announce_vips_again(&network.spec.name);
-            }
         }
-        if is_new { self.maintain_lans() } else { Ok(()) }
+        let groups = self.failover.groups.range_mut((port, 0)..=(port, u64::MAX));
+        let count =
+            groups.map(|(_, group)| group.hear(notice, Instant::now())).filter(|it| *it).count();
+        if count > 0 { self.maintain_lans() } else { Ok(()) }
     }
 
-    fn send_offer(
-        &self,
-        key: GroupKey,
-        network: &Network,
-        service: &ServiceConfig,
-        lifetime: Duration,
-    ) {
-        let Some(group) = self.failover.groups.get(&key) else { return };
-        let [by_name, by_certificate] = self.notice_senders();
-        let host = if service.keepalived_instance().is_some() { by_certificate } else { by_name };
-        let notice = Notice::Failover { group: key.1, host, lifetime, offer: group.own };
-        self.switch().send_lan_notice(network, &notice, by_certificate);
+    /// Sends the notices that are due. The host stack repeats all while this thread is busy, because
+    /// the workers go on serving.
+    fn send_notices(&mut self, mut is_due: impl FnMut(&mut Group) -> bool) {
+        let ([_, sender], switch) = (self.notice_senders(), &self.local.switch);
+        let mut heartbeats = Vec::new();
+        for ((port, _), group) in &mut self.failover.groups {
+            let network = self.local.model().networks.values().find(|it| it.host == *port);
+            let (Some(network), is_due) = (network, is_due(group)) else { continue };
+            let frames = switch.lan_notice(network, &Notice::Failover(group.own.clone()), sender);
+            heartbeats.extend(frames.iter().filter(|_| !group.own.probes).cloned());
+            if is_due {
+                switch.plane.send_from_host_stack(frames);
+            }
+        }
+        switch.plane.set_heartbeats(heartbeats);
     }
 
     /// This host's numbers in notices: as a cluster member, and among hosts whose names may be equal.
     fn notice_senders(&self) -> [u64; 2] {
-        [self.member_name(), self.fingerprint().to_string()].map(|text| fnv1a(text.bytes()))
+        [self.member_name(), self.fingerprint().to_string()].map(|text| number_of(&text))
     }
 
-    fn offer(&self, services: &[&Arc<Service>], holds: bool) -> Offer {
-        let mut offer = Offer { holds, has_results: true, ..Offer::default() };
+    fn offer(&self, services: &Services<'_>) -> Offer {
+        let mut offer = Offer { has_results: true, ..Offer::default() };
         for readiness in services.iter().map(|service| self.switch().readiness(service)) {
             offer.has_results &= readiness.has_results;
             offer.serving = offer.serving.saturating_add(readiness.serving);
@@ -226,33 +224,37 @@ impl Daemon {
         offer
     }
 
-    fn should_hold(&self, service: &ServiceConfig, group: &Group, now: Instant) -> bool {
-        if let Some(instance) = service.keepalived_instance() {
-            return match self.failover.keepalived.role(instance, now) {
-                Role::Master => true,
-                Role::Unconfirmed => group.own.holds,
-                Role::Other => false,
-            };
-        }
-        let own_name = self.member_name();
-        let hosts = service.failover_hosts();
-        let Some(rank) = hosts.iter().position(|host| *host == own_name) else { return false };
-        let others = hosts.iter().enumerate().filter(|(_, host)| **host != own_name);
-        let rivals = others.map(|(index, host)| self.rival(group, host, index < rank, now));
-        election::should_hold(group.own, group.link(now), &Vec::from_iter(rivals))
-    }
-
-    fn rival(&self, group: &Group, name: &str, is_preferred: bool, now: Instant) -> Rival {
-        let presence = self.cluster.state.presence(name, now);
-        Rival { is_preferred, presence, offer: group.offer_of(fnv1a(name.bytes()), presence, now) }
-    }
-
     /// This host's name in its cluster, or else the one that it would get.
     fn member_name(&self) -> String {
         let mut members = self.cluster_view().members.values();
         let own = members.find(|member| member.fingerprint == self.fingerprint());
         own.map(|member| member.name.clone()).or_else(|| self.host_name()).unwrap_or_default()
     }
+}
+
+fn number_of(name: &str) -> u64 {
+    fnv1a(name.bytes())
+}
+
+fn hash_of(vip: IpAddr) -> u32 {
+    (number_of(&vip.to_string()) % u64::from(u32::MAX)) as u32
+}
+
+fn uses_keepalived(services: &Services<'_>) -> bool {
+    services[0].spec.keepalived_instance().is_some()
+}
+
+/// The VIPs for a group's notices: one that another host has too, one of each network, and others.
+fn named_addresses(model: &Model, group: &Group) -> Vec<(u32, u64)> {
+    let by_network = BTreeMap::from_iter(group.addresses.iter().map(|(hash, name)| (name, hash)));
+    let hashes = group.shared_address.iter().chain(by_network.into_values());
+    let mut named = BTreeMap::new();
+    for hash in hashes.chain(group.addresses.keys()) {
+        let network = group.addresses.get(hash).and_then(|name| model.networks.get(name));
+        let network = network.filter(|_| named.len() < MAX_FAILOVER_ADDRESSES);
+        named.extend(network.map(|network| (*hash, network.vip_mac().to_u64())));
+    }
+    named.into_iter().collect()
 }
 
 /// The services with failover by group, each group with the network that carries its notices. A
@@ -276,14 +278,15 @@ fn group_key<'m>(model: &'m Model, service: &Service) -> Option<(&'m Network, Gr
     let outer =
         model.foreign_services_of(own_name).find(|it| it.spec.failover == service.spec.failover);
     let network = model.networks.get(outer.map_or(own_name, |outer| &outer.spec.network))?;
-    Some((network, (network.host, group::id_of(failover))))
+    let key = match failover {
+        service::Failover::Hosts(hosts) => hosts.join(" "),
+        service::Failover::Keepalived(instance) => format!("keepalived: {instance}"),
+    };
+    Some((network, (network.host, number_of(&key))))
 }
 
 /// The networks that the services of a group need.
-fn networks_of<'m>(
-    model: &'m Model,
-    services: &[&Arc<Service>],
-) -> impl Iterator<Item = &'m Network> {
+fn networks_of<'m>(model: &'m Model, services: &Services<'_>) -> impl Iterator<Item = &'m Network> {
     let names = services.iter().flat_map(|it| [&*it.spec.network, it.spec.network_of_backends()]);
     BTreeSet::from_iter(names.map(str::to_owned))
         .into_iter()

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use base::hash::fnv1a;
 use base::state_files::FLOATING;
 use cluster::HostId;
-use cluster::floating::{Election, Fitness};
+use cluster::election::{Election, Fitness};
 use config::{Fingerprint, Firewall};
 use model::objects::{Model, Service};
 use serde::{Deserialize, Serialize};
@@ -72,8 +72,13 @@ impl Floating {
         self.has_attachments
     }
 
-    pub(crate) fn holds_address(&self) -> bool {
-        !self.stored.held.is_empty()
+    pub(crate) const fn held_addresses(&self) -> &BTreeSet<IpAddr> {
+        &self.stored.held
+    }
+
+    /// Tells the other hosts that this one answers for no address from now on.
+    pub(crate) fn resign(&mut self) {
+        self.responder.take().inspect(|responder| responder.lock().retain(|_, _| false));
     }
 
     fn update_attachments(&mut self, services: &ServicesByAddress<'_>, firewall: Firewall) {
@@ -154,7 +159,9 @@ impl Daemon {
         let model = self.local.model().clone();
         let services =
             services_by_address(&model).into_iter().filter(|(ip, _)| settings.allows(*ip));
-        let services = ServicesByAddress::from_iter(services.take(MAX_ADDRESSES));
+        let mut services = Vec::from_iter(services);
+        services.sort_by_key(|(ip, _)| !self.floating.stored.in_service.contains(ip));
+        let services = ServicesByAddress::from_iter(services.into_iter().take(MAX_ADDRESSES));
         self.floating.update_attachments(&services, self.local.config().outside.firewall);
         let responder = self.floating.responder.take().or_else(|| self.start_responder());
         let (mut state, mut held) = (Stored::default(), BTreeSet::new());
@@ -208,8 +215,10 @@ impl Daemon {
             return elections.retain(|_, _| false);
         };
         let model = self.local.model();
-        let may_hold = !self.floating.is_leaving && !shared.is_drained(host);
-        let fitness_at = |address| may_hold.then_some(fitness(model, services.get(&address)?));
+        let (may_hold, is_leaving) = (!self.floating.is_leaving, self.is_leaving());
+        let fitness_at = |address| {
+            may_hold.then_some(Fitness { is_leaving, ..fitness(model, services.get(&address)?) })
+        };
         self.floating.enter_elections(elections, host, fitness_at);
     }
 }

@@ -116,7 +116,7 @@ impl Daemon {
             ),
             _ => (
                 "has no holder".to_owned(),
-                "a host that is not drained needs a link and an address in its subnet; if one has both, run \
+                "a host needs a link and an address in its subnet; if one has both, run \
                  `heddle status` on the others, as keepalived may have assigned the address there",
             ),
         };

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use base::privileges::{SandboxProfile, confine};
 use cluster::HostId;
-use cluster::floating::{Claim, Election, Fitness, Stage};
+use cluster::election::{CLAIM_LIFETIME, Claim, Election, Fitness, Stage};
 use dataplane::ids::MacAddr;
 use dataplane::wire::ethernet;
 use netdev::link_socket::LinkSocket;
@@ -180,7 +180,8 @@ impl Elections {
         let host = *self.members.get(&member)?;
         let candidacy = self.addresses.get_mut(&address).filter(|it| it.device.index == index)?;
         self.member_macs.insert((host, index), MacAddr(*source));
-        candidacy.election.on_claim(Claim { host, stage, fitness }, Instant::now());
+        let claim = Claim { host, stage, fitness, lifetime: CLAIM_LIFETIME };
+        candidacy.election.on_claim(claim, Instant::now());
         Some(())
     }
 

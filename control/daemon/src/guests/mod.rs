@@ -97,8 +97,8 @@ impl Daemon {
                 Message::Notice(notice @ (Notice::HealthQuery(_) | Notice::HealthReply(_))) => {
                     self.local.switch.receive_health_notice(&event, notice)?;
                 }
-                Message::Notice(notice @ Notice::Failover { .. }) => {
-                    self.on_failover_notice(&event, notice)?;
+                Message::Notice(Notice::Failover(notice)) => {
+                    self.on_failover_notice(&event, notice)?
                 }
                 Message::Notice(notice) => _ = self.on_notice(&event, notice),
                 Message::Discovery(message) if event.subject != event.from => {

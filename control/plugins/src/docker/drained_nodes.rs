@@ -1,4 +1,4 @@
-//! Tells the cluster which of the swarm's nodes are drained, and so hold no floating address.
+//! Tells the cluster which of the swarm's nodes are drained, so that their hosts are too.
 
 use std::collections::BTreeSet;
 

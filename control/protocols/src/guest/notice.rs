@@ -18,6 +18,8 @@ const ETHERTYPE: [u8; 2] = [0x88, 0xb6];
 const MAX_LEN: usize = 512;
 /// The items of a health query or reply that fit into [`MAX_LEN`].
 pub const MAX_HEALTH_ITEMS: usize = 16;
+/// The addresses of a [`FailoverNotice`] that fit into [`MAX_LEN`].
+pub const MAX_FAILOVER_ADDRESSES: usize = 6;
 
 /// A message between heddle hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,17 +74,37 @@ pub enum Notice {
     HealthQuery(Vec<u64>),
     /// Whether each item of a query is up, or `None` if the sending host does not check it.
     HealthReply(Vec<(u64, Option<bool>)>),
-    /// The state of the sending host's services that fail over together.
-    Failover {
-        /// A hash of what the services have in common: their hosts, or their VRRP instance.
-        group: u64,
-        /// A hash that identifies the sending host.
-        host: u64,
-        /// How long the notice holds without another, while its host is alive.
-        lifetime: Duration,
-        /// What the host can serve.
-        offer: Offer,
-    },
+    /// The sending host's claim for VIPs that move together.
+    Failover(FailoverNotice),
+}
+
+/// A host's state in the election for VIPs that move together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverNotice {
+    /// A hash of the services' hosts or of their VRRP instance. It names the VIPs only in a notice
+    /// without `addresses`.
+    pub group: u64,
+    /// A hash that identifies the sending host.
+    pub host: u64,
+    /// How long the notice holds without another.
+    pub lifetime: Duration,
+    /// What the host can serve.
+    pub offer: Offer,
+    /// The hashes of up to [`MAX_FAILOVER_ADDRESSES`] VIPs, each with the host's MAC address for it.
+    #[serde(default)]
+    pub addresses: Vec<(u32, u64)>,
+    /// The host's index in its own `failover_hosts`.
+    #[serde(default)]
+    pub place: Option<u8>,
+    /// Whether the host is drained or stopping.
+    #[serde(default)]
+    pub leaves: bool,
+    /// Whether the host is about to take the VIPs.
+    #[serde(default)]
+    pub probes: bool,
+    /// Whether the host still serves connections from the time when it held the VIPs.
+    #[serde(default)]
+    pub finishes: bool,
 }
 
 /// What identifies a path MTU probe.
@@ -125,5 +147,23 @@ impl Notice {
         let [.., a, b, c, d, e] = sender.to_be_bytes();
         let json = serde_json::to_vec(self).unwrap_or_default();
         ethernet_frame(MacAddr([0x0e, a, b, c, d, e]), NOTICE_GROUP, ETHERTYPE, &json)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_failover_notice_is_read_whole() {
+        let notice = Notice::Failover(FailoverNotice {
+            group: u64::MAX,
+            host: u64::MAX,
+            lifetime: Duration::from_millis(29_999),
+            offer: Offer { serving: u32::MAX, digest: u64::MAX, ..Offer::default() },
+            addresses: vec![(u32::MAX, u64::MAX >> 16); MAX_FAILOVER_ADDRESSES],
+            ..FailoverNotice::default()
+        });
+        assert_eq!(Notice::parse(&notice.frame(67)), Some(notice));
     }
 }

@@ -29,6 +29,7 @@
 
 mod control_messages;
 mod filter;
+mod heartbeats;
 mod neighbor_hint;
 mod network;
 mod phy;
@@ -276,6 +277,11 @@ impl Host {
         if !frames.is_empty() {
             self.send_command(Command::Send(frames));
         }
+    }
+
+    /// Replaces the frames that the thread repeats while this method is not called again.
+    pub fn set_heartbeats(&self, frames: Vec<Outgoing>) {
+        self.send_command(Command::Heartbeats(frames));
     }
 
     /// Waits until a worker has dequeued the frames from [`Host::send`]. Call it before removing

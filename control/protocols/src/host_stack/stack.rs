@@ -16,6 +16,7 @@ use mio::{Events, Poll};
 use rtrb::Consumer;
 
 use super::control_messages::Outbox;
+use super::heartbeats::Heartbeats;
 use super::network::Network;
 use super::phy::StackOutput;
 use super::{Counters, GatewayConfig};
@@ -31,6 +32,7 @@ pub(super) enum Command {
     /// Remove the network with this port, and confirm.
     Leave(PortId, Sender<()>),
     Send(Vec<Outgoing>),
+    Heartbeats(Vec<Outgoing>),
     /// Drop this sender once the worker has taken every queued frame.
     Flush(Sender<()>),
     /// Set health checks in the network with this port.
@@ -51,6 +53,7 @@ pub(super) struct Stack {
     punt_rings: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
     outbox: Outbox,
+    heartbeats: Heartbeats,
     /// The reply channels of the [`Command::Flush`] commands that have not completed.
     flush_waiters: Vec<Sender<()>>,
     /// The networks, keyed by the host stack's port in each.
@@ -64,8 +67,17 @@ impl Stack {
         punt_rings: Vec<Consumer<Punted>>,
         commands: Receiver<Command>,
     ) -> Self {
-        let (outbox, flush_waiters, networks) = Default::default();
-        Self { output, punt_rings, commands, outbox, flush_waiters, networks, is_running: true }
+        let (outbox, heartbeats, flush_waiters, networks) = Default::default();
+        Self {
+            output,
+            punt_rings,
+            commands,
+            outbox,
+            heartbeats,
+            flush_waiters,
+            networks,
+            is_running: true,
+        }
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
@@ -118,6 +130,9 @@ impl Stack {
             has_work |= network.run_timers(&mut self.output, now);
         }
         has_work |= self.send_dns_responses(now);
+        if let Some(frames) = self.heartbeats.poll(now) {
+            self.outbox.push(frames);
+        }
         if let Some(dns_channel) = &mut self.output.dns_channel {
             dns_channel.questions.ring();
         }
@@ -146,7 +161,8 @@ impl Stack {
     }
 
     fn poll_timeout(&self, now: Nanos) -> Option<Duration> {
-        let deadline = self.networks.values().filter_map(Network::next_deadline).min();
+        let deadline = self.networks.values().filter_map(Network::next_deadline);
+        let deadline = deadline.chain(self.heartbeats.deadline()).min();
         let timeout = deadline.map(|timeout| timeout.since(now).into());
         // The worker does not signal when its ring has room again, so keep polling while output is
         // pending.
@@ -192,6 +208,7 @@ impl Stack {
                     self.take_all_punted(now);
                     self.networks.remove(&port);
                     self.outbox.remove_network(port);
+                    self.heartbeats.remove_network(port);
                     let _ = reply_sender.send(());
                 }
                 Command::Send(frames) => {
@@ -200,6 +217,7 @@ impl Stack {
                         network.count_outbox_drops(drop_count);
                     }
                 }
+                Command::Heartbeats(frames) => self.heartbeats = Heartbeats::new(frames, now),
                 Command::Flush(reply_sender) => self.flush_waiters.push(reply_sender),
                 Command::Watch(port, checks) => {
                     if let Some(network) = self.networks.get_mut(&port) {

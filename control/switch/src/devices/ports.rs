@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::systemd::feed_watchdog;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::objects::{Change, Endpoint, Model};
@@ -19,6 +20,7 @@ pub(super) fn remove(
     // Stop mirroring to removed ports before their numbers are reused.
     ports.update_mirrors(plane, next)?;
     for change in removals {
+        feed_watchdog();
         match change {
             Change::EndpointRemoved(endpoint) => {
                 ports.remove_endpoint(plane, instance, next, endpoint)?;
@@ -41,6 +43,7 @@ pub(super) fn add(
 ) -> Result<(), WorkerError> {
     Ports::begin_batch(context.plane);
     for change in additions {
+        feed_watchdog();
         add_one(change, next, context)?;
     }
     context.ports.finish_batch(context.plane)?;

@@ -11,15 +11,20 @@ mod multicast;
 mod services;
 mod vip_routes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
+use dataplane::wire::protocol::TCP;
+use model::Handover;
 use model::objects::Network;
+use pipelines::packet::address::Address;
 use pipelines::tables::Features;
+use pipelines::tables::conntrack::Phase as TcpPhase;
 use protocols::guest::notice::Notice;
-use protocols::snooping::Snooper;
+use protocols::snooping::{Outgoing, Snooper};
 
 use crate::part::{Context, Part, Phase, Transition, affects_ports};
 use crate::plane::Plane;
@@ -62,11 +67,16 @@ impl Switch {
     /// Sets the services with failover whose VIPs this host holds, and sends the probes,
     /// solicitations and announcements that are due. Call it whenever [`Switch::reconcile_devices`]
     /// is called.
-    pub fn maintain_lans(&mut self, held_services: BTreeSet<String>) -> Result<(), SwitchError> {
+    pub fn maintain_lans(
+        &mut self,
+        held_services: BTreeSet<String>,
+        handovers: BTreeMap<String, Handover>,
+    ) -> Result<(), SwitchError> {
         let now = Instant::now();
         self.forget_ended_connections(&held_services);
         let (parts, context) = self.split();
-        let (state, probes) = parts.lans.services.observe(held_services, now, &context);
+        let (mut state, probes) = parts.lans.services.observe(held_services, now, &context);
+        state.handovers = handovers;
         let plan = self.inventory.observe_lans(state);
         let old_state = plan.is_some().then(|| self.inventory.objects().lan_state().clone());
         self.apply_plan_if_any(plan)?;
@@ -92,6 +102,18 @@ impl Switch {
         }
     }
 
+    /// The phases of the TCP connections to these VIPs. This searches the whole conntrack table.
+    pub fn tcp_connections_to(
+        &self,
+        vips: impl Iterator<Item = IpAddr>,
+    ) -> impl Iterator<Item = TcpPhase> {
+        let vips = BTreeSet::from_iter(vips.map(Address::from));
+        let entries = self.plane.connections().iter(self.plane.now().tick());
+        entries
+            .filter(move |(it, _)| it.protocol == TCP && vips.contains(&it.service.address))
+            .map(|(_, phase)| phase)
+    }
+
     /// Whether any of a network's cards has a carrier, and is not blocked.
     pub fn has_lan_link(&self, network: &Network) -> bool {
         !cards::open_cards(network, &self.plane.tables(), &self.ports).is_empty()
@@ -102,10 +124,11 @@ impl Switch {
         self.plane.tables().port(port).features.has(Features::CARD)
     }
 
-    /// Sends a notice to the other hosts on a network's LAN. `sender` determines its MAC address.
-    pub fn send_lan_notice(&self, network: &Network, notice: &Notice, sender: u64) {
+    /// The frames that take a notice to the other hosts on a network's LAN. `sender` determines their
+    /// MAC address.
+    pub fn lan_notice(&self, network: &Network, notice: &Notice, sender: u64) -> Vec<Outgoing> {
         let cards = cards::open_cards(network, &self.plane.tables(), &self.ports);
-        self.plane.send_from_host_stack(cards::copies(network, &cards, &notice.frame(sender)));
+        cards::copies(network, &cards, &notice.frame(sender))
     }
 
     /// Announces a network's VIPs again from the next [`Switch::maintain_lans`], because another

@@ -105,7 +105,9 @@ impl LanServices {
         if old.addresses != state.addresses {
             addresses::store(directory, state.addresses.as_ref());
         }
-        if old.next_hops != state.next_hops || old.held_services != state.held_services {
+        if (&old.next_hops, &old.held_services, &old.handovers)
+            != (&state.next_hops, &state.held_services, &state.handovers)
+        {
             LANS.store_or_log(directory, state);
         }
     }

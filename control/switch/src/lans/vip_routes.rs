@@ -75,7 +75,8 @@ impl Switch {
                 let Some(table) = service.spec.route_table else { continue };
                 let states = states.get_or_insert_default();
                 let readiness = self.readiness(service);
-                for vip in model.held_vips(service).filter(|_| self.has_lan_link(network)) {
+                let is_in_service = self.has_lan_link(network) && !model.is_drained();
+                for vip in model.held_vips(service).filter(|_| is_in_service) {
                     let (has_results, serves) = states.entry((table, vip)).or_insert((true, false));
                     *has_results &= readiness.has_results;
                     *serves |=

@@ -93,6 +93,11 @@ impl Plane {
         self.host_stack.send(frames);
     }
 
+    /// Replaces the frames that the host stack repeats while the control thread is busy.
+    pub fn set_heartbeats(&self, frames: Vec<Outgoing>) {
+        self.host_stack.set_heartbeats(frames);
+    }
+
     /// Like [`Self::set_health_checks`], with all kinds of checks.
     pub(crate) fn set_service_checks(
         &self,

@@ -19,6 +19,10 @@ pub struct Lan {
     foreign_backends: Vec<(Address, SegmentId)>,
     /// The VIPs that this host does not hold.
     standby_vips: Vec<Address>,
+    /// Those of them whose packets this host still serves.
+    finishing_vips: Vec<Address>,
+    /// The VIPs and backends that have connections on a previous holder, each with that host.
+    predecessors: Vec<(Address, MacAddr)>,
     /// The MAC address of the VIPs on a named bridge, whose kernel takes the gateway's frames.
     bridge_mac: Option<MacAddr>,
     /// The addresses that the control plane resolves.
@@ -83,8 +87,21 @@ impl Lan {
         next_hops.dedup();
         standby_vips.sort_unstable();
         let heard_macs = next_hops.iter().map(|_| AtomicU64::new(0)).collect();
-        let foreign_backends = Vec::new();
-        Self { backends, foreign_backends, standby_vips, bridge_mac, next_hops, heard_macs }
+        Self { backends, standby_vips, bridge_mac, next_hops, heard_macs, ..Self::default() }
+    }
+
+    /// Sets the standby VIPs whose packets this host still serves, and the VIPs and backends that
+    /// have connections on a previous holder, each with that host's MAC address.
+    #[must_use]
+    pub fn with_handovers(
+        self,
+        mut finishing_vips: Vec<Address>,
+        mut predecessors: Vec<(Address, MacAddr)>,
+    ) -> Self {
+        finishing_vips.sort_unstable();
+        predecessors.sort_by_key(|(address, _)| *address);
+        predecessors.dedup_by_key(|(address, _)| *address);
+        Self { finishing_vips, predecessors, ..self }
     }
 
     /// Sets the machines that are backends of other networks' services, each with such a network.
@@ -149,6 +166,23 @@ impl Lan {
         self.standby_vips.binary_search(&vip).is_ok()
     }
 
+    /// Whether this host drops the packets for a VIP.
+    #[inline(always)]
+    pub(crate) fn refuses(&self, vip: Address) -> bool {
+        self.is_standby(vip) && self.finishing_vips.binary_search(&vip).is_err()
+    }
+
+    #[inline(always)]
+    pub(crate) fn has_predecessors(&self) -> bool {
+        !self.predecessors.is_empty()
+    }
+
+    /// The previous holder that has connections of a VIP or a backend.
+    pub(crate) fn predecessor(&self, address: Address) -> Option<MacAddr> {
+        let index = self.predecessors.binary_search_by_key(&address, |(address, _)| *address);
+        self.predecessors.get(index.ok()?).map(|(_, mac)| *mac)
+    }
+
     #[inline(always)]
     pub(crate) const fn bridge_mac(&self) -> Option<MacAddr> {
         self.bridge_mac
@@ -157,7 +191,12 @@ impl Lan {
     /// The addresses of the backends and VIPs that `other` lacks, or treats differently.
     pub(super) fn changed_addresses(&self, other: &Self) -> impl Iterator<Item = Address> {
         let backends = self.backends.iter().filter(|old| other.backend(old.address) != Some(old));
-        let vips = self.standby_vips.iter().copied().filter(|vip| !other.is_standby(*vip));
+        let is_changed =
+            |vip: &Address| !other.is_standby(*vip) || self.refuses(*vip) != other.refuses(*vip);
+        let passed =
+            self.predecessors.iter().filter(|(it, mac)| other.predecessor(*it) != Some(*mac));
+        let vips =
+            self.standby_vips.iter().copied().filter(is_changed).chain(passed.map(|it| it.0));
         let foreign = self.foreign_backends.iter();
         let foreign = foreign.filter(|old| other.foreign_backends.binary_search(old).is_err());
         backends.map(|backend| backend.address).chain(vips).chain(foreign.map(|(old, _)| *old))
@@ -170,6 +209,8 @@ impl PartialEq for Lan {
         (&self.backends, &self.standby_vips, self.bridge_mac, &self.next_hops)
             == (&other.backends, &other.standby_vips, other.bridge_mac, &other.next_hops)
             && self.foreign_backends == other.foreign_backends
+            && self.finishing_vips == other.finishing_vips
+            && self.predecessors == other.predecessors
     }
 }
 

@@ -200,6 +200,30 @@ fn an_address_moves_when_its_holder_fails_or_leaves_and_not_for_an_upgrade() {
 }
 
 #[test]
+fn a_drained_host_gives_up_its_address_and_its_backend_and_a_stop_hands_over() {
+    let mut site = Site::start("");
+    site.allow_addresses();
+    site.0.on(0).run(&format!(
+        "service create web --network app --backend all --floating {FIRST} --port 8080:80"
+    ));
+    let servers =
+        |site: &Site| BTreeSet::from_iter((0..24).map(|_| site.wait_for_greeting(FIRST, 8080).0));
+    wait_for_eq("the servers", &BTreeSet::from([1, 2]), || servers(&site));
+    let holder = site.wait_for_holder(&[0, 1, 2], FIRST);
+    let drained = holder.max(1);
+    assert_contains(&site.0.on(drained).run("drain"), "this host is drained");
+    assert_ne!(site.wait_for_holder(&[0, 1, 2], FIRST), drained);
+    wait_for_eq("the servers", &BTreeSet::from([3 - drained]), || servers(&site));
+    site.0.on(drained).run("activate");
+    wait_for_eq("the servers", &BTreeSet::from([1, 2]), || servers(&site));
+
+    let holder = site.wait_for_holder(&[0, 1, 2], FIRST);
+    site.0.stop(holder, Exit::Stopped);
+    let others = Vec::from_iter((0..3).filter(|host| *host != holder));
+    assert!(others.iter().any(|host| site.holder_seen_by(*host, FIRST) == Some(*host)));
+}
+
+#[test]
 fn an_address_is_left_to_the_machine_that_has_it() {
     let site = Site::start("");
     let Site(testbed) = &site;

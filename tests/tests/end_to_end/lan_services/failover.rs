@@ -11,19 +11,29 @@ use super::*;
 
 const KEEPALIVED_CONF: &str = include_str!("../../../../examples/keepalived.conf");
 
-/// Two balancers for three machines, with direct routing.
-struct Pair {
-    balancers: [Balancer; 2],
-    lan: BalancedLan,
-    testbed: Testbed<()>,
+/// Two balancers for three machines.
+pub(super) struct Pair {
+    pub(super) balancers: [Balancer; 2],
+    pub(super) lan: BalancedLan,
+    pub(super) testbed: Testbed<()>,
 }
 
 impl Pair {
     fn start(failover: &str) -> Self {
+        Self::with_mode(Mode::Direct, failover)
+    }
+
+    /// In gateway mode, the machines' next hop is a further VIP.
+    pub(super) fn with_mode(mode: Mode, keys: &str) -> Self {
+        const NEXT_HOP: u8 = 254;
         let (testbed, lan) = lan();
-        Mode::Direct.prepare(&lan, 0);
-        let keys = [PORTS_TOML, Mode::Direct.keys(), failover].join("\n");
-        let service = balanced_lan::service_toml(machine_addresses(0..3), &keys);
+        mode.prepare(&lan, NEXT_HOP);
+        let keys = [PORTS_TOML, mode.keys(), keys].join("\n");
+        let mut service = balanced_lan::service_toml(machine_addresses(0..3), &keys);
+        if mode == Mode::Gateway {
+            let [v4, v6] = Site::Lan.addresses(NEXT_HOP);
+            service = service.replace("vip = [", &format!("vip = [\"{v4}\", \"{v6}\", "));
+        }
         let balancers = [("lb-a", 2), ("lb-b", 3)].map(|(name, gateway)| {
             let host = lan.add_host(testbed.lab(), name, Some(19 + gateway)).unwrap();
             let network = balanced_lan::network_toml(gateway, PARENT);
@@ -36,7 +46,7 @@ impl Pair {
 
     /// Waits until this host holds the VIPs, and the other does not, if it runs.
     #[track_caller]
-    fn wait_for_holder(&self, holder: Option<usize>) {
+    pub(super) fn wait_for_holder(&self, holder: Option<usize>) {
         let running = self.balancers.iter().enumerate().filter(|(_, it)| it.switch.is_some());
         let holds = |(_, balancer): &(_, &Balancer)| balancer.service()["holds_vips"] == true;
         let holders = || Vec::from_iter(running.clone().filter(holds).map(|(index, _)| index));
@@ -44,7 +54,7 @@ impl Pair {
     }
 
     /// A connection from each client to each machine, in both IP versions.
-    fn open_connections(&self) -> Vec<TcpStream> {
+    pub(super) fn open_connections(&self) -> Vec<TcpStream> {
         let mut streams = Vec::new();
         for vip in vips() {
             for client in [&self.lan.near, &self.lan.far] {
@@ -54,7 +64,7 @@ impl Pair {
         streams
     }
 
-    fn form_cluster(&self) {
+    pub(super) fn form_cluster(&self) {
         let [first, second] = self.balancers.each_ref().map(|balancer| &balancer.client);
         first.run("cluster init");
         let token = first.run("cluster token");
@@ -73,7 +83,7 @@ impl Pair {
     }
 
     /// Runs the example file, with this host's paths. The first host has the higher priority.
-    fn start_keepalived(&self, index: usize, edit: fn(String) -> String) -> Keepalived {
+    pub(super) fn start_keepalived(&self, index: usize, edit: fn(String) -> String) -> Keepalived {
         let Balancer { host, client, .. } = &self.balancers[index];
         let file = |extension| self.testbed.directory().join(host.name()).with_extension(extension);
         let fifo = balanced_lan::keepalived_fifo(self.testbed.lab(), host);
@@ -101,7 +111,7 @@ fn trusted_heddle() -> &'static str {
     PATH
 }
 
-struct Keepalived {
+pub(super) struct Keepalived {
     parent: KillOnDrop,
     vrrp_pid_file: PathBuf,
     log: PathBuf,
@@ -156,8 +166,10 @@ fn keepalived_moves_the_vips_when_heddle_keepalived_or_the_link_fails() {
 
     backup.kill();
     pair.wait_for_holder(None);
-    streams[0].write_all(b"?").unwrap();
-    pair.balancers[1].client.wait_for_drops("vip_standby", 1);
+    wait_until("the last holder stops finishing its connections", || {
+        streams[0].write_all(b"?").unwrap();
+        pair.balancers[1].client.drops("vip_standby") > 0
+    });
 }
 
 /// With a weighted script, a master writes `BACKUP_PRIORITY` in each reload.
@@ -337,6 +349,12 @@ fn the_backends_default_route_moves_with_the_vip_of_the_other_card() {
         stream
     };
     let mut stream = assert_served_by(0);
+    let [first, second] = pair.balancers.each_ref().map(|balancer| &balancer.client);
+    assert_contains(&first.run("drain --timeout 1s"), "still serves open connections");
+    round_trip(&mut stream);
+    assert_eq!(second.rows("connections"), [Value::Null; 0], "both directions are passed on");
+    first.run("activate");
+    assert_served_by(0);
     for (side, ready) in [(&pair.lan.router, 1), (&inner, 0)] {
         side.exec("ip link set dev lb-a down");
         assert_served_by(1);

@@ -7,6 +7,7 @@ mod conflicts;
 mod failover;
 mod floods;
 mod layouts;
+mod maintenance;
 mod routed;
 
 use perf::lab::balanced_lan::{self, BalancedLan, Site};

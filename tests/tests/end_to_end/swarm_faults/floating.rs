@@ -201,7 +201,7 @@ fn a_stacks_addresses_serve_through_faults_and_maintenance() {
         }
     });
     stack.measure("a restart", &HOSTS, |stack| {
-        stack.swarm.host(holder).kill_and_wait("heddle", "TERM");
+        stack.swarm.host(holder).kill_and_wait("heddle", "USR1");
         stack.swarm.host(holder).start_heddle();
     });
     assert_eq!(stack.holder(&HOSTS), holder);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct FloatingSettings {
     /// The addresses that services may have.
     pub ranges: Vec<AddressRange>,
-    /// The IDs of the swarm nodes that are drained, whose hosts hold no address.
+    /// The IDs of the swarm nodes that are drained, whose hosts are drained too.
     pub drained: BTreeSet<String>,
 }
 

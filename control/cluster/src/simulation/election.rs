@@ -1,24 +1,38 @@
-//! The election of a floating address's holder, on a simulated LAN with loss, partitions, crashes
-//! and stalls.
+//! The election of an address's holder, on a simulated LAN with loss, partitions, crashes, stalls,
+//! drains and edits of `failover_hosts`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
+use rand::seq::SliceRandom;
 
 use super::{FAULT_PERIOD, for_each_seed, run_seeded, seeds};
 use crate::HostId;
-use crate::floating::{Claim, Election, Fitness};
+use crate::election::{Claim, Election, Fitness, Health};
 use crate::raft::types::Random;
 
 const HOST_COUNT: usize = 5;
 const TICK: Duration = Duration::from_millis(10);
 /// The daemon polls after each frame, and otherwise this often.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(2);
 const MOVE_LIMIT: Duration = Duration::from_secs(3);
 const STRANGER: [u8; 6] = [6; 6];
-const REMOTE: Fitness = Fitness { served: 1, has_backend: false };
-const LOCAL: Fitness = Fitness { served: 1, has_backend: true };
+const REMOTE: Fitness = Fitness {
+    served: 1,
+    has_backend: false,
+    is_leaving: false,
+    place: None,
+    health: Health { is_pending: false, count: 0, digest: 0 },
+};
+const LOCAL: Fitness = Fitness { has_backend: true, ..REMOTE };
+
+/// A host of `failover_hosts`, with a set of two backends.
+fn listed(place: usize, healthy: u8) -> Fitness {
+    let health = Health { is_pending: false, count: healthy.count_ones(), digest: healthy.into() };
+    Fitness { served: (healthy > 0).into(), place: place.try_into().ok(), health, ..REMOTE }
+}
 
 #[derive(Clone, Copy)]
 enum Frame {
@@ -33,6 +47,7 @@ struct Host {
     fitness: Option<Fitness>,
     is_running: bool,
     next_poll: Instant,
+    next_announcement: Instant,
 }
 
 struct Lan {
@@ -45,20 +60,25 @@ struct Lan {
     has_stranger: bool,
     /// The sender of the latest announcement, to which clients send.
     announced: Option<usize>,
+    /// Whether the address is a VIP, and no floating address.
+    has_places: bool,
+    /// How long clients have sent to a host that does not hold the address.
+    gap: Duration,
 }
 
 impl Lan {
-    fn new() -> Self {
+    fn new(has_places: bool) -> Self {
         let now = Instant::now();
         let new_host = |index| Host {
-            election: Election::new(HostId(index), false, now),
-            fitness: Some(REMOTE),
+            election: Election::new(HostId(index as u64), has_places, now),
+            fitness: Some(if has_places { listed(index, 0b11) } else { REMOTE }),
             is_running: true,
+            next_announcement: now,
             next_poll: now + Random.random_range(Duration::ZERO..POLL_INTERVAL),
         };
-        let hosts = (0..HOST_COUNT as u64).map(new_host).collect();
-        let (frames, blocked) = Default::default();
-        Self { now, hosts, frames, blocked, loss_percent: 0, has_stranger: false, announced: None }
+        let hosts = (0..HOST_COUNT).map(new_host).collect();
+        let (frames, blocked, loss_percent, has_stranger, announced, gap) = Default::default();
+        Self { now, hosts, frames, blocked, loss_percent, has_stranger, announced, has_places, gap }
     }
 
     fn holders(&self) -> Vec<usize> {
@@ -98,6 +118,9 @@ impl Lan {
                 .collect::<Vec<_>>()
                 .into_iter()
                 .for_each(|it| self.poll(it));
+            if self.announced.is_none_or(|host| !self.hosts[host].election.is_held()) {
+                self.gap += TICK;
+            }
         }
     }
 
@@ -121,9 +144,16 @@ impl Lan {
         if !host.is_running {
             return;
         }
-        host.next_poll = self.now + POLL_INTERVAL;
         host.election.set_fitness(host.fitness);
-        let actions = host.election.poll(self.now);
+        let mut actions = host.election.poll(self.now);
+        actions.announces |= host.election.is_held() && self.now >= host.next_announcement;
+        if actions.announces {
+            host.next_announcement = self.now + ANNOUNCEMENT_INTERVAL;
+        }
+        let deadline = host.election.deadline(self.now).filter(|_| self.has_places);
+        assert!(deadline.is_none_or(|due| due > self.now), "the control thread would spin");
+        let tick = self.now + if self.has_places { 4 * POLL_INTERVAL } else { POLL_INTERVAL };
+        host.next_poll = deadline.map_or(tick, |due| due.min(tick));
         if actions.probes && self.has_stranger {
             host.election.on_owner(STRANGER, false, self.now);
         }
@@ -154,8 +184,12 @@ impl Lan {
             2 => self.restart(index),
             3 => self.loss_percent = Random.random_range(0..90),
             4 => {
-                let fitness =
-                    Fitness { served: Random.random_range(0..3), has_backend: Random.random() };
+                let (served, has_backend) = (Random.random_range(0..3), Random.random());
+                let mut fitness = match self.has_places {
+                    true => listed(Random.random_range(0..HOST_COUNT), Random.random_range(0..4)),
+                    false => Fitness { served, has_backend, ..REMOTE },
+                };
+                fitness.is_leaving = Random.random_range(0..4) == 0;
                 self.hosts[index].fitness = (Random.random_range(0..4) > 0).then_some(fitness);
             }
             _ => {
@@ -171,23 +205,29 @@ impl Lan {
     }
 }
 
-fn for_each_lan(scenario: impl Fn(&mut Lan) + Sync) {
-    for_each_seed(&seeds(500), |seed| run_seeded(seed, async { scenario(&mut Lan::new()) }));
+const FLOATING: &[bool] = &[false];
+const VIP: &[bool] = &[true];
+const BOTH_KINDS: &[bool] = &[false, true];
+
+fn for_each_lan(kinds: &[bool], scenario: impl Fn(&mut Lan) + Sync) {
+    let run = || kinds.iter().for_each(|has_places| scenario(&mut Lan::new(*has_places)));
+    for_each_seed(&seeds(500), |seed| run_seeded(seed, async { run() }));
 }
 
 #[test]
 fn an_address_has_one_holder_once_the_faults_have_ended() {
-    for_each_lan(|lan| {
+    for_each_lan(BOTH_KINDS, |lan| {
         let end = lan.now + FAULT_PERIOD;
         while lan.now < end {
             lan.run(Duration::from_millis(Random.random_range(100..2_000)));
             lan.inject_fault();
         }
         (lan.blocked, lan.loss_percent) = Default::default();
-        for host in &mut lan.hosts {
-            (host.fitness, host.is_running) = (Some(REMOTE), true);
+        for (host, healthy) in lan.hosts.iter_mut().zip(Lan::new(lan.has_places).hosts) {
+            (host.fitness, host.is_running) = (healthy.fitness, true);
         }
-        lan.run(MOVE_LIMIT);
+        // The first host of the list may have to replace the holder that a takeover has left.
+        lan.run(MOVE_LIMIT + if lan.has_places { Duration::from_secs(1) } else { Duration::ZERO });
         let holder = lan.holder();
         for _ in 0..15 {
             lan.run(Duration::from_secs(1));
@@ -202,7 +242,7 @@ fn an_address_has_one_holder_once_the_faults_have_ended() {
 
 #[test]
 fn an_address_moves_in_time_and_only_for_a_cause() {
-    for_each_lan(|lan| {
+    for_each_lan(FLOATING, |lan| {
         lan.hosts[3].fitness = Some(LOCAL);
         lan.run(MOVE_LIMIT + Random.random_range(Duration::ZERO..MOVE_LIMIT));
         assert_eq!(lan.holder(), 3, "a host with a backend is preferred");
@@ -231,7 +271,7 @@ fn an_address_moves_in_time_and_only_for_a_cause() {
 
 #[test]
 fn an_address_is_left_to_its_owner_until_that_is_gone() {
-    for_each_lan(|lan| {
+    for_each_lan(FLOATING, |lan| {
         lan.has_stranger = true;
         lan.run(MOVE_LIMIT);
         for _ in 0..15 {
@@ -244,5 +284,67 @@ fn an_address_is_left_to_its_owner_until_that_is_gone() {
         lan.has_stranger = false;
         lan.run(MOVE_LIMIT);
         lan.holder();
+    });
+}
+
+#[test]
+fn a_drained_host_hands_over_without_a_gap_and_holds_only_while_no_other_can() {
+    for_each_lan(BOTH_KINDS, |lan| {
+        lan.run(MOVE_LIMIT + Random.random_range(Duration::ZERO..MOVE_LIMIT));
+        let mut drained = BTreeSet::new();
+        for _ in 0..HOST_COUNT {
+            let holder = lan.holder();
+            assert!(drained.insert(holder), "a drained host has the address");
+            lan.hosts[holder].fitness.as_mut().unwrap().is_leaving = true;
+            lan.gap = Duration::ZERO;
+            lan.run(Duration::from_secs(1));
+            // Equally fit hosts may all take a floating address, until they hear each other.
+            assert!(lan.gap <= if lan.has_places { Duration::ZERO } else { 5 * TICK });
+        }
+        let last = lan.holder();
+        lan.hosts[last].is_running = false;
+        lan.run(2 * MOVE_LIMIT);
+        assert_ne!(lan.holder(), last);
+    });
+}
+
+#[test]
+fn a_vip_has_a_holder_throughout_edits_of_the_list_in_any_order() {
+    for_each_lan(VIP, |lan| {
+        lan.run(MOVE_LIMIT);
+        assert_eq!(lan.holder(), 0);
+        for _ in 0..3 {
+            let [mut list, mut order] = [(); 2].map(|()| Vec::from_iter(0..HOST_COUNT));
+            list.shuffle(&mut Random);
+            order.shuffle(&mut Random);
+            for index in order {
+                let place = list.iter().position(|host| *host == index).unwrap();
+                lan.hosts[index].fitness = Some(listed(place, 0b11));
+                lan.gap = Duration::ZERO;
+                lan.run(Duration::from_secs(2));
+                lan.holder();
+                assert!(lan.gap <= 5 * TICK, "{:?}", lan.gap);
+            }
+            assert_eq!(lan.holder(), list[0]);
+        }
+    });
+}
+
+#[test]
+fn a_vip_moves_only_to_a_host_with_the_holders_backends_or_with_the_only_ones() {
+    for_each_lan(VIP, |lan| {
+        lan.hosts.iter_mut().skip(2).for_each(|host| host.fitness = None);
+        let (returning, held) = (Random.random_range(0..4), Random.random_range(0..4));
+        (lan.hosts[0].fitness, lan.hosts[1].fitness) = (None, Some(listed(1, held)));
+        lan.run(MOVE_LIMIT);
+        let mut fitness = listed(0, returning);
+        for is_pending in [true, false] {
+            assert_eq!(lan.holder(), 1);
+            fitness.health.is_pending = is_pending;
+            (lan.hosts[0].fitness, lan.gap) = (Some(fitness), Duration::ZERO);
+            lan.run(MOVE_LIMIT);
+            assert_eq!(lan.gap, Duration::ZERO);
+        }
+        assert_eq!(lan.holder(), usize::from(returning != held && held != 0));
     });
 }

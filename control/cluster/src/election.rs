@@ -1,8 +1,9 @@
-//! Elects the holder of one floating address by claims on its LAN, which need no quorum. Nothing
-//! here does I/O or reads a clock.
+//! Elects the holder of a floating address, or of the VIPs that move together, by claims on their
+//! LAN, which need no quorum. Nothing here does I/O or reads a clock.
 //!
 //! The holder repeats its claim. When the claims stop, the other hosts wait the longer the less fit
 //! they are, probe for another owner, and take the address. Of two holders, the less fit one yields.
+//! So a planned move has no gap: the next holder takes the address before the previous one yields.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -14,29 +15,50 @@ use crate::HostId;
 const CLAIM_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a claim holds. It outlasts a restart of one second, and leaves time for the longest
 /// [`Fitness::delay`] and the probes within three.
-const CLAIM_LIFETIME: Duration = Duration::from_millis(1_700);
+pub const CLAIM_LIFETIME: Duration = Duration::from_millis(1_700);
+/// The same before a hot restart, during which a host may send nothing.
+pub const PAUSE_LIFETIME: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The probes before a takeover. An address that the cluster has not held gets twice as many.
 const PROBE_COUNT: u8 = 3;
 /// How long a host with a backend listens for a holder of an address that is new to it. The others
 /// listen for [`CLAIM_LIFETIME`], so it comes first even if it learns of the service later.
 const SHORT_LISTENING: Duration = Duration::from_millis(500);
-/// How long a host must reach more services than the holder before it takes the address.
+/// How long a host must be fitter than a holder that is not leaving. Health checks have filtered
+/// short faults, so hosts with a place wait only for two claims.
 const PREEMPTION_DELAY: Duration = Duration::from_secs(3);
 /// How long a holder that has restarted may take to reach its backends again.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
-/// The interval at which a former holder asks the new holder to announce the address.
-const RESIGNATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long another owner is reported after it was last seen.
 const OWNER_LIFETIME: Duration = Duration::from_secs(10);
 
-/// How well a host can serve an address. Greater is better.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How well a host can serve an address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fitness {
     /// The number of the address's services of which it reaches a backend.
     pub served: u16,
     /// Whether it runs a backend.
     pub has_backend: bool,
+    /// Whether it is drained or stopping, and so holds the address only while no other host can.
+    #[serde(default)]
+    pub is_leaving: bool,
+    /// Its index in `failover_hosts`. The hosts of a floating address have none.
+    #[serde(skip)]
+    pub place: Option<u8>,
+    /// The results of its own health checks.
+    #[serde(skip)]
+    pub health: Health,
+}
+
+/// The backends that get a host's new connections.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Health {
+    /// Whether a backend has no result yet.
+    pub is_pending: bool,
+    /// Their number.
+    pub count: u32,
+    /// Their hash.
+    pub digest: u64,
 }
 
 /// What a host says about an address.
@@ -54,7 +76,7 @@ pub enum Stage {
 }
 
 /// A host's message to the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
     /// The sender.
     pub host: HostId,
@@ -62,6 +84,8 @@ pub struct Claim {
     pub stage: Stage,
     /// How well it can serve.
     pub fitness: Fitness,
+    /// How long the claim holds.
+    pub lifetime: Duration,
 }
 
 /// What the caller has to send.
@@ -71,7 +95,8 @@ pub struct Actions {
     pub claim: Option<Claim>,
     /// Whether to probe for another owner.
     pub probes: bool,
-    /// Whether to begin the announcements of the address, because the LAN may know another host.
+    /// Whether to begin the announcements of the address again, because the LAN may know another
+    /// host. A holder repeats them without end.
     pub announces: bool,
 }
 
@@ -99,7 +124,7 @@ pub struct Election {
     state: State,
     /// Whether a member has held the address since another owner was last found.
     is_in_service: bool,
-    /// The other host that has last claimed to hold it, and when.
+    /// The other host that has last claimed to hold it, and when that claim expires.
     holder: Option<(Claim, Instant)>,
     /// Another machine that has the address, and when that was seen.
     owner: Option<([u8; 6], Instant)>,
@@ -108,28 +133,42 @@ pub struct Election {
     fitter_since: Option<Instant>,
     grace_end: Instant,
     last_poll: Instant,
-    /// When this host last held the address, or probed for it.
-    last_claimed: Instant,
     pending_stage: Option<Stage>,
     announces: bool,
-    /// While this host's neighbours may have its MAC address: when it may next ask the holder for an
-    /// announcement. A partition can have hidden either host from the other.
-    next_resignation: Option<Instant>,
 }
 
 impl Fitness {
-    const fn delay(self) -> Duration {
-        Duration::from_millis(match self {
+    /// Whether a host may take the address from this `holder`: it is known to serve more, or it
+    /// loses nothing and the holder is leaving or has a later place.
+    pub fn may_replace(self, holder: Self) -> bool {
+        let is_successor = match holder.is_leaving {
+            true => self.served >= holder.served,
+            false => self.place < holder.place && self.health.digest == holder.health.digest,
+        };
+        self.serves_more_than(holder) || is_successor && !self.is_leaving && !self.health.is_pending
+    }
+
+    /// Whether a host is known to serve more than another.
+    pub const fn serves_more_than(self, other: Self) -> bool {
+        self.served > other.served && !self.health.is_pending && !other.health.is_pending
+    }
+
+    fn delay(self) -> Duration {
+        let ms = match self {
+            Self { is_leaving: true, .. } => 600,
             Self { served: 0, .. } => 400,
-            Self { has_backend: false, .. } => 200,
+            Self { has_backend: false, place: None, .. } => 200,
             Self { .. } => 0,
-        })
+        };
+        Duration::from_millis(ms + 50 * u64::from(self.place.unwrap_or(0).min(4)))
     }
 }
 
 impl Claim {
+    /// Of two holders, the one with the greater rank stays.
     fn rank(self) -> impl Ord {
-        (self.fitness, Reverse(self.host))
+        let Fitness { served, has_backend, is_leaving, place, health } = self.fitness;
+        (served, !is_leaving, has_backend, health.count, Reverse((place, self.host)))
     }
 }
 
@@ -147,10 +186,8 @@ impl Election {
             fitter_since: None,
             grace_end: now,
             last_poll: now,
-            last_claimed: now,
             pending_stage: None,
             announces: false,
-            next_resignation: is_in_service.then_some(now),
         }
     }
 
@@ -159,6 +196,11 @@ impl Election {
     pub fn resumed(host: HostId, now: Instant) -> Self {
         let state = State::Probing { remaining: PROBE_COUNT, due: now };
         Self { state, grace_end: now + RESTART_GRACE, ..Self::new(host, true, now) }
+    }
+
+    /// For an address that this host has held until now, in a hot restart.
+    pub fn inherited(host: HostId, now: Instant) -> Self {
+        Self { state: State::Holding { due: now }, ..Self::resumed(host, now) }
     }
 
     /// Sets how well this host can serve; `None` if it may not hold the address.
@@ -221,13 +263,16 @@ impl Election {
         }
     }
 
+    /// Ends the wait for a holder, because all other hosts have said that they are none.
+    pub fn on_vacancy(&mut self, now: Instant) {
+        if let State::Standby { vacant_at } = &mut self.state {
+            *vacant_at = now.min(*vacant_at);
+        }
+    }
+
     /// Handles ARP or neighbour discovery by which another machine says that it has the address.
     /// `is_member` if that machine has sent claims.
     pub fn on_owner(&mut self, mac: [u8; 6], is_member: bool, now: Instant) {
-        // An earlier frame may have crossed this host's announcement, or answer only its probe.
-        if is_member && !self.is_held() && now >= self.last_claimed + PROBE_INTERVAL {
-            self.next_resignation = None;
-        }
         match self.state {
             State::Probing { .. } if is_member => self.stand_by(now),
             State::Probing { .. } => {
@@ -239,11 +284,27 @@ impl Election {
         }
     }
 
-    /// Advances the timers. Call it at least every 50 ms, and before answering for the address.
+    /// When this host takes its next step towards the address.
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        match self.state {
+            State::Standby { vacant_at } => {
+                let takeover = vacant_at + self.candidate()?.delay();
+                Some(self.preemption_due(now).map_or(takeover, |due| due.min(takeover)))
+            }
+            State::Probing { due, .. } => Some(due),
+            State::Holding { .. } => None,
+        }
+    }
+
+    /// Advances the timers. Call it five times a second, at the [deadline](Self::deadline), and
+    /// before answering for the address.
     pub fn poll(&mut self, now: Instant) -> Actions {
         let has_stalled = now > std::mem::replace(&mut self.last_poll, now) + CLAIM_LIFETIME;
         self.change_state(has_stalled, now);
-        let should_preempt = self.should_preempt(now);
+        let fitnesses = self.fitness.zip(self.other_holder(now));
+        let is_fitter = fitnesses.is_some_and(|(own, holder)| own.may_replace(holder.fitness));
+        self.fitter_since = is_fitter.then(|| self.fitter_since.unwrap_or(now));
+        let should_preempt = self.preemption_due(now).is_some_and(|due| now >= due);
         let mut probes = false;
         let mut stage = self.pending_stage.take();
         match self.state {
@@ -259,18 +320,19 @@ impl Election {
             State::Standby { .. } if should_preempt => stage = Some(self.hold(now)),
             _ => {}
         }
-        if self.is_claimed() {
-            self.last_claimed = now;
-        }
         let announces = std::mem::take(&mut self.announces) && self.is_held();
         Actions { claim: stage.map(|stage| self.claim(stage, now)), probes, announces }
     }
 
+    /// An address is first taken once a backend serves, so that its host can be preferred.
+    fn candidate(&self) -> Option<Fitness> {
+        self.fitness.filter(|it| self.is_in_service || it.served > 0)
+    }
+
     fn change_state(&mut self, has_stalled: bool, now: Instant) {
-        // An address is first taken once a backend serves, so that its host can be preferred.
-        let fitness = self.fitness.filter(|it| self.is_in_service || it.served > 0);
+        let fitness = self.candidate();
         let is_early = self.early_start.is_some_and(|start| now >= start)
-            && fitness.is_some_and(|it| it.has_backend);
+            && fitness.is_some_and(|it| it.has_backend && !it.is_leaving);
         match (self.state, fitness) {
             (State::Standby { vacant_at }, None) => {
                 self.state = State::Standby { vacant_at: vacant_at.max(now) };
@@ -282,7 +344,9 @@ impl Election {
             (State::Standby { .. }, Some(_)) if has_stalled => self.stand_by(now),
             (State::Standby { vacant_at }, Some(fitness))
                 if now < vacant_at + fitness.delay() && !is_early => {}
-            (State::Probing { .. } | State::Holding { .. }, Some(_)) if !has_stalled => {}
+            // The claims for a VIP go on while the caller stalls.
+            (State::Probing { .. } | State::Holding { .. }, Some(fitness))
+                if !has_stalled || fitness.place.is_some() => {}
             (_, Some(_)) => {
                 let remaining = if self.is_in_service { PROBE_COUNT } else { 2 * PROBE_COUNT };
                 self.state = State::Probing { remaining, due: now };
@@ -290,30 +354,33 @@ impl Election {
         }
     }
 
-    fn should_preempt(&mut self, now: Instant) -> bool {
-        let fitnesses = self.fitness.zip(self.other_holder(now));
-        let is_fitter = fitnesses.is_some_and(|(own, holder)| own.served > holder.fitness.served);
-        self.fitter_since = is_fitter.then(|| self.fitter_since.unwrap_or(now));
-        let due = self.fitter_since.zip(self.fitness).map(|(since, it)| since + it.delay());
-        due.is_some_and(|due| now >= due + PREEMPTION_DELAY)
+    fn preemption_due(&self, now: Instant) -> Option<Instant> {
+        let own = self.fitness?;
+        let wait = match own.place {
+            _ if self.other_holder(now)?.fitness.is_leaving => Duration::ZERO,
+            Some(_) => 2 * CLAIM_INTERVAL,
+            None => PREEMPTION_DELAY,
+        };
+        Some(self.fitter_since? + own.delay() + wait)
     }
 
     fn other_holder(&self, now: Instant) -> Option<Claim> {
-        self.holder.filter(|(_, heard)| now < *heard + CLAIM_LIFETIME).map(|(claim, _)| claim)
+        self.holder.filter(|(_, expiry)| now < *expiry).map(|(claim, _)| claim)
     }
 
     fn claim(&self, stage: Stage, now: Instant) -> Claim {
         let mut fitness = self.fitness.unwrap_or_default();
-        if now < self.grace_end {
+        // A host with a place says instead that its health is pending.
+        if now < self.grace_end && fitness.place.is_none() && !fitness.is_leaving {
             fitness.served = u16::MAX;
         }
-        Claim { host: self.host, stage, fitness }
+        Claim { host: self.host, stage, fitness, lifetime: CLAIM_LIFETIME }
     }
 
     fn hold(&mut self, now: Instant) -> Stage {
         self.state = State::Holding { due: now + CLAIM_INTERVAL };
         (self.holder, self.owner, self.fitter_since) = (None, None, None);
-        (self.is_in_service, self.announces, self.next_resignation) = (true, true, Some(now));
+        (self.is_in_service, self.announces) = (true, true);
         Stage::Holding
     }
 
@@ -323,12 +390,14 @@ impl Election {
     }
 
     fn follow(&mut self, holder: Claim, now: Instant) {
-        if let Some(due) = self.next_resignation.as_mut().filter(|due| now >= **due) {
-            *due = now + RESIGNATION_INTERVAL;
+        // The other holder may not have heard of this one, whose announcement the LAN can still know.
+        if self.is_held() {
             self.pending_stage = Some(Stage::Resigned);
         }
         self.stand_by(now);
-        (self.holder, self.owner, self.is_in_service) = (Some((holder, now)), None, true);
+        let vacant_at = now + holder.lifetime.min(PAUSE_LIFETIME);
+        self.state = State::Standby { vacant_at };
+        (self.holder, self.owner, self.is_in_service) = (Some((holder, vacant_at)), None, true);
     }
 
     fn leave_to(&mut self, mac: [u8; 6], now: Instant) {
