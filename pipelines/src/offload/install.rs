@@ -26,10 +26,10 @@ use super::opposite::{opposite, opposite_keys};
 use super::probe::{Prober, classify_one, flags_of};
 use super::sample::Context;
 use crate::context::state::WorkerState;
-use crate::packet::port_classes::PortClasses;
 use crate::tables::Tables;
 use crate::tables::conntrack::probe;
 use crate::tables::fdb::KeyFilter;
+use crate::tables::port_classes::PortClasses;
 use crate::{acl, cache, walk};
 
 /// Samples are idle for 3 s before they leave the table, so a worker has at most 1,500 in it.

@@ -53,11 +53,11 @@ pub use sweep::Sweeper;
 /// Bits of an offloaded flow's [flags](dataplane::flows::Notes::flags). Flows of version 0.6.0 have
 /// the value 32 too. A flow for any ports also has the [`PortClasses`] that it leaves out.
 ///
-/// [`PortClasses`]: crate::packet::port_classes::PortClasses
+/// [`PortClasses`]: crate::tables::port_classes::PortClasses
 mod flags {
     use dataplane::wire::bit_field::BitField;
 
-    use crate::packet::port_classes::PortClasses;
+    use crate::tables::port_classes::PortClasses;
 
     /// The flow's recorded TCP events are stale and must be discarded, because conntrack has since
     /// seen a newer packet.
@@ -79,7 +79,8 @@ mod flags {
 }
 
 #[cfg(all(test, not(loom)))]
-use crate::packet::{dhcp, port_classes, port_classes::PortClasses};
+use crate::packet::dhcp;
+use crate::tables::port_classes::{self, PortClasses};
 
 #[cfg(all(test, not(loom)))]
 wire::c_header! {

@@ -18,9 +18,9 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::packet::parse::MacAddresses;
-use crate::packet::port_classes::PortClasses;
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
+use crate::tables::port_classes::PortClasses;
 use crate::tables::{Role, Tables};
 use crate::{egress, stateful, walk};
 

@@ -9,6 +9,5 @@ pub mod headers;
 pub mod icmp_error;
 pub mod outer;
 pub mod parse;
-pub mod port_classes;
 pub mod proxy_option;
 pub mod rewrite;

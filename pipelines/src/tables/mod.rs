@@ -22,6 +22,7 @@ mod nat;
 pub mod pages;
 pub mod policy;
 mod port;
+pub mod port_classes;
 pub(crate) mod port_filter;
 pub mod prefixes;
 pub mod published;

@@ -1,5 +1,7 @@
 //! Load balancing for clients and backends on a LAN, which is behind one learning port.
 
+use std::convert::identity;
+
 use pipelines::tables::services::{ExternalBackend, Lan, Listener};
 use pipelines::tables::{Features, Limits};
 use proptest::prelude::*;
@@ -91,8 +93,9 @@ fn reply_returns_to_the_router_of_the_last_request() {
 #[test]
 fn client_on_the_lan_is_masqueraded_for_a_machine_behind_the_router() {
     let (far_machine, neighbor) = ((ip("203.0.113.8"), 80), (ip("10.0.9.67"), CLIENT.1));
-    let mut bench =
-        Bench::with(|tables| put_machine(tables, (far_machine, ROUTER), Mode::Dnat, false));
+    let mut bench = Bench::with(|tables| {
+        put_machine(tables, (far_machine, ROUTER), Mode::Dnat, false, identity)
+    });
     let router = (ROUTER, [10, 0, 9, 254]);
     bench.send(card(), &arp(ArpOperation::REQUEST, ROUTER, router, router.1));
     let frame = |macs, ends| segment(macs, ends, Some(ACK), 7);

@@ -15,6 +15,7 @@ use base::hash::fnv1a;
 use base::state_files::FLOATING;
 use cluster::HostId;
 use cluster::election::{Election, Fitness};
+use config::service::MAX_FLOATING_ADDRESSES;
 use config::{Fingerprint, Firewall};
 use model::objects::{Model, Service};
 use serde::{Deserialize, Serialize};
@@ -25,8 +26,6 @@ use lan::{Absence, Attachment};
 pub use report::FloatingReport;
 use responder::{Elections, Responder};
 
-/// Each address costs its holder five frames a second.
-const MAX_ADDRESSES: usize = 256;
 const ATTACHMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new process may take to know the services of its stored addresses again.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -161,7 +160,8 @@ impl Daemon {
             services_by_address(&model).into_iter().filter(|(ip, _)| settings.allows(*ip));
         let mut services = Vec::from_iter(services);
         services.sort_by_key(|(ip, _)| !self.floating.stored.in_service.contains(ip));
-        let services = ServicesByAddress::from_iter(services.into_iter().take(MAX_ADDRESSES));
+        let services =
+            ServicesByAddress::from_iter(services.into_iter().take(MAX_FLOATING_ADDRESSES));
         self.floating.update_attachments(&services, self.local.config().outside.firewall);
         let responder = self.floating.responder.take().or_else(|| self.start_responder());
         let (mut state, mut held) = (Stored::default(), BTreeSet::new());

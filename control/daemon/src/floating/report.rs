@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use config::service::MAX_FLOATING_ADDRESSES;
 use dataplane::ids::MacAddr;
 use model::objects::{Model, Service};
 use switch::host_network::may_have_backends;
 
 use super::lan::Absence;
-use super::{MAX_ADDRESSES, fitness, services_by_address};
+use super::{fitness, services_by_address};
 use crate::{Daemon, FailoverProblem};
 
 /// The state of one floating address, as this host knows it.
@@ -89,10 +90,11 @@ impl Daemon {
             return Some(("is not in the cluster's range of floating addresses".to_owned(), fix));
         }
         let (cause, fix) = match (self.floating.attachments.get(&address), owner) {
-            (None, _) if self.floating.attachments.len() < MAX_ADDRESSES => return None,
-            (None, _) => {
-                (format!("is beyond the limit of {MAX_ADDRESSES}"), "let services share addresses")
-            }
+            (None, _) if self.floating.attachments.len() < MAX_FLOATING_ADDRESSES => return None,
+            (None, _) => (
+                format!("is beyond the limit of {MAX_FLOATING_ADDRESSES}"),
+                "let services share addresses",
+            ),
             (_, Some(mac)) if has_holder => {
                 (format!("is used by another device too, {mac}"), CHOOSE)
             }

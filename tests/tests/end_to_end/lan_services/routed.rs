@@ -117,6 +117,12 @@ fn no_connection_breaks_when_a_balancer_is_killed_upgraded_or_added() {
     assert_connected(&mut streams);
     assert_contains(&upgraded.0.client.run("status"), "Nothing needs attention");
 
+    third.0.client.run("drain");
+    rack.wait_for_next_hops(&[3, 5]);
+    assert_connected(&mut streams);
+    third.0.client.run("activate");
+    rack.wait_for_next_hops(&[3, 4, 5]);
+
     rack.lan.machines.iter().for_each(silence);
     rack.wait_for_next_hops(&[]);
     assert_contains(&third.0.client.error_of("service ready web"), "no backend is healthy");

@@ -6,7 +6,7 @@ use dataplane::flows::Segment;
 use dataplane::wire::protocol;
 use dataplane::wire::tcp::{ACK, SYN};
 
-use super::dhcp;
+use crate::packet::dhcp;
 use crate::tables::conntrack::snat::{FIRST_EPHEMERAL_PORT, SNAT_PORTS};
 use crate::tables::features::flags;
 
