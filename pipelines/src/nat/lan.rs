@@ -99,7 +99,7 @@ pub(super) fn forward_request<T: Trace>(
         let client = connection.client.address;
         // A backend's port is unknown after a flush of the FDB, which must not change a connection.
         let has_snat_entry = || {
-            is_reached_on_link(backend, client)
+            backend.shares_subnet(client)
                 && client_snat::masqueraded_source(state, connection).is_some()
         };
         let is_masqueraded = (has_external_client || backend.other_segment.is_some())
@@ -169,17 +169,7 @@ pub(crate) fn is_always_masqueraded(
     service.settings().masquerade
         || backend.needs_snat
         || backend.other_segment.is_none() && backend.next_hop == sender
-        || is_reached_on_link(backend, client) && is_behind_ingress
-}
-
-/// Whether a backend, or else its router, is on the service's LAN in one subnet with a client.
-#[inline(always)]
-fn is_reached_on_link(backend: &ExternalBackend, client: Address) -> bool {
-    if backend.subnet.contains(backend.address) {
-        backend.shares_subnet(client)
-    } else {
-        backend.other_segment.is_none() && backend.subnet.contains(client)
-    }
+        || backend.shares_subnet(client) && is_behind_ingress
 }
 
 /// Updates the entry of a directly routed connection for what its backend has sent unseen. The entry

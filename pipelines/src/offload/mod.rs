@@ -79,8 +79,7 @@ mod flags {
 }
 
 #[cfg(all(test, not(loom)))]
-use crate::packet::dhcp;
-use crate::tables::port_classes::{self, PortClasses};
+use crate::{packet::dhcp, tables::port_classes, tables::port_classes::PortClasses};
 
 #[cfg(all(test, not(loom)))]
 wire::c_header! {

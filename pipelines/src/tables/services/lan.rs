@@ -64,12 +64,11 @@ impl ExternalBackend {
         Self { other_segment, ..self }
     }
 
-    /// Whether the backend is on the service's own LAN, in one subnet with a client.
+    /// Whether the backend, or else its router, is on the service's own LAN in one subnet with a
+    /// client.
     #[inline(always)]
     pub(crate) fn shares_subnet(&self, client: Address) -> bool {
-        self.other_segment.is_none()
-            && self.subnet.contains(self.address)
-            && self.subnet.contains(client)
+        self.other_segment.is_none() && self.subnet.contains(client)
     }
 }
 
