@@ -6,6 +6,7 @@ use std::path::Path;
 
 use base::state_files::DRAINED;
 use cluster::Liveness;
+use pipelines::tables::conntrack::Phase;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -62,11 +63,12 @@ impl Daemon {
         let held_vips = state.held_services.iter().flat_map(vips_of);
         let served_vips = held_vips.clone().chain(finishing.flat_map(vips_of));
         let connections = self.switch().tcp_connections_to(served_vips);
+        let is_open = |it: &Phase| matches!(it, Phase::Open | Phase::ClientFin | Phase::BackendFin);
         DrainProgress {
             drained: self.is_drained(),
             by_swarm: self.is_drained_by_swarm(),
             addresses: held_vips.chain(self.floating.held_addresses().clone()).collect(),
-            connections: connections.filter(|phase| !phase.is_closed()).count(),
+            connections: connections.filter(is_open).count(),
         }
     }
 

@@ -28,7 +28,7 @@ use crate::tables::services::{Lan, Listener, Services};
 
 /// A passed frame's source is this prefix, its hops, and the end of the gateway's MAC address.
 const PASSED_PREFIX: [u8; 3] = [0x0a, 0x68, 0x64];
-/// Two hosts can be each other's predecessor until both have heard of a move.
+/// The hosts pass packets in a ring, so one that no host knows needs a limit.
 const MAX_HOPS: u8 = 3;
 
 /// Zero for a frame that was not passed.

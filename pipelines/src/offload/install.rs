@@ -366,13 +366,14 @@ impl Installer {
         }
         let generation = state.connections.revocation_generation();
         if std::mem::replace(&mut self.revocation_generation, generation) != generation {
-            self.revoke_wildcards(state);
+            self.revoke_wildcards(state, tables);
         }
     }
 
     #[cold]
-    fn revoke_wildcards(&self, state: &WorkerState) {
-        for entry in self.table.entries().filter(Entry::is_live) {
+    fn revoke_wildcards(&mut self, state: &mut WorkerState, tables: &Tables) {
+        let Self { table, devices, prober, .. } = self;
+        for entry in table.entries().filter(Entry::is_live) {
             let flags = entry.metadata().flags.load(Relaxed);
             let has_ephemeral_clients = flags & EPHEMERAL_CLIENTS != 0;
             let ignores_nat = !entry.is_service_flow() || flags & ONLY_ACLS != 0;
@@ -384,12 +385,18 @@ impl Installer {
                     || is_server && connections.may_have_low_client_port(socket.port())
                     || ignores_nat && connections.is_translated(address, state.tick)
             };
-            let Decision { matched, result, .. } = entry.decision();
+            let decision @ Decision { matched, result, .. } = entry.decision();
             let sockets = [matched.sockets(), result.sockets()];
             // The flows of a published port check each packet's conntrack entry.
-            if !matched.has_ports()
+            let is_affected = !matched.has_ports()
                 && !matched.has_wildcard_address()
-                && sockets.as_flattened().iter().any(is_tracked)
+                && sockets.as_flattened().iter().any(is_tracked);
+            // A flow that would be installed again stays. Its successor would depend on the daemon
+            // until the backlog has drained.
+            if is_affected
+                && (entry.is_service_flow()
+                    || flags_of(state, tables, devices, &decision) & !flags != 0
+                    || !prober.is_still_valid(state, tables, devices, &decision))
             {
                 entry.retire();
             }

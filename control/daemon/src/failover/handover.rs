@@ -1,6 +1,7 @@
 //! Keeps connections through a move of VIPs. The previous holder *finishes* those that it has, and
 //! the next holder [passes](pipelines::nat::handover) it their packets. With more than two hosts, each
-//! passes packets to the one that has held the VIPs before it.
+//! passes packets to the one that has held the VIPs before it. The earliest passes them to the holder,
+//! whose packets can reach it until all neighbours have learned of the move.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -68,7 +69,8 @@ impl Group {
             true => other.offer.holds || other.finishes,
             false => own.finishes && other.finishes && time_of(other) < time_of(own),
         };
-        let predecessor = others().filter(precedes).max_by_key(|other| time_of(other));
+        let holder = || others().find(|other| other.offer.holds && own.finishes);
+        let predecessor = others().filter(precedes).max_by_key(|it| time_of(it)).or_else(holder);
         // A new process may not have heard the predecessor of the old one yet.
         if predecessor.is_some() || !is_listening || !can_serve {
             let macs = predecessor.into_iter().flat_map(|it| &it.addresses);

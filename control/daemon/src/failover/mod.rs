@@ -237,7 +237,7 @@ fn number_of(name: &str) -> u64 {
 }
 
 fn hash_of(vip: IpAddr) -> u32 {
-    (number_of(&vip.to_string()) % u64::from(u32::MAX)) as u32
+    (number_of(&vip.to_string()) & 0xffff_ffff) as u32
 }
 
 fn uses_keepalived(services: &Services<'_>) -> bool {

@@ -51,6 +51,20 @@ fn flows_for_any_ports_leave_out_translated_replies_from_an_ephemeral_port() {
 }
 
 #[test]
+fn a_flow_that_already_leaves_out_translated_replies_outlasts_further_return_paths() {
+    netdev::require_root!();
+    let mut offloaded = Offloaded::new(bench());
+    let direct = |port| reply(&request(mac(0), port, 80), ACK);
+    translate(&mut offloaded, 45_000);
+    let direct_reply = reply(&request(mac(0), 40_000, 45_001), ACK);
+    assert_eq!([0; 2].map(|_| offloaded.send(1, &direct_reply)), [false, true]);
+    let other_client =
+        segment([GATEWAY, mac(1)], [v4_sock(2, 50_000), v4_sock(1, 80)], Some(SYN), 0);
+    offloaded.bench.send(HOST_PORT.into(), &other_client).only(1);
+    assert!(offloaded.send(1, &direct(40_001)));
+}
+
+#[test]
 fn service_flows_leave_out_the_client_ports_of_return_paths() {
     netdev::require_root!();
     let bench = bench().and(|tables| set_backends(tables, &[(1, 1)]));

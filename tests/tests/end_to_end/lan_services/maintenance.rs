@@ -65,6 +65,12 @@ fn reboot_in_turn(mode: Mode) {
             assert_connected(&mut old_streams);
             assert_eq!(drain.0.try_wait().unwrap(), None, "it has not waited for the connections");
             old_streams = open_streams(&lan.far, count);
+            wait_for_eq("the open connections", &Vec::new(), || {
+                let mut rows = balancers[index].client.rows("connections");
+                rows.retain(|row| row["state"] != "closing");
+                rows.retain(|_| drain.0.try_wait().unwrap().is_none());
+                rows
+            });
             wait_until("the drain ends", || drain.0.try_wait().unwrap().is_some());
             assert!(drain.0.wait().unwrap().success());
 
