@@ -223,7 +223,7 @@ impl Installer {
         let forward_flow = self.table.find_connection(&fields);
         let decision = forward_flow
             .map(|entry| entry.decision())
-            .or_else(|| self.prober.decide_flow(state, tables, devices, fields));
+            .or_else(|| self.prober.predict(state, tables, devices, fields));
         miss.is_first = decision.is_none();
         let decision = decision.filter(|decision| decision.result.has_ports());
         let reverse_flow = decision.and_then(|flow| find_opposite(&self.table, tables, &flow));

@@ -106,9 +106,21 @@ impl Prober {
         devices: &Devices,
         fields: Fields,
     ) -> Option<Decision> {
-        let decision = self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)?;
+        let decision = self.predict(state, tables, devices, fields)?;
         let macs = LearnedMacs::of(tables, devices, &decision);
         macs.are_in_place(tables, &state.fdb, state.tick).then_some(decision)
+    }
+
+    /// Like [`Self::decide_flow`], also for a MAC address that the flow's next packet is about to
+    /// teach or move.
+    pub(super) fn predict(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        devices: &Devices,
+        fields: Fields,
+    ) -> Option<Decision> {
+        self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
     }
 
     /// The offload decision for the replies to a SYN; `None` unless it is the same for the SYN-ACK

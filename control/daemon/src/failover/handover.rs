@@ -1,6 +1,6 @@
 //! Keeps connections through a move of VIPs. The previous holder *finishes* those that it has, and
 //! the next holder [passes](pipelines::nat::handover) it their packets. With more than two hosts, each
-//! passes packets to the one that has held the VIPs before it. The earliest passes them to the holder,
+//! passes packets to the one that has held the VIPs before it. The earliest passes them to the next holder,
 //! whose packets can reach it until all neighbours have learned of the move.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use model::Handover;
 use protocols::guest::notice::FailoverNotice;
 
-use super::group::Group;
+use super::group::{Group, fitness_of};
 
 /// How long a previous holder serves without an entry, for routers that are slow to learn of the
 /// move, and without a holder, for a takeover.
@@ -69,8 +69,13 @@ impl Group {
             true => other.offer.holds || other.finishes,
             false => own.finishes && other.finishes && time_of(other) < time_of(own),
         };
-        let holder = || others().find(|other| other.offer.holds && own.finishes);
-        let predecessor = others().filter(precedes).max_by_key(|it| time_of(it)).or_else(holder);
+        let is_next = |other: &&FailoverNotice| match own.offer.holds {
+            true => other.place.is_some() && fitness_of(other).may_replace(fitness_of(own)),
+            false => own.finishes && other.offer.holds,
+        };
+        let predecessor = others().filter(precedes).max_by_key(|other| time_of(other));
+        let predecessor =
+            predecessor.or_else(|| others().filter(is_next).min_by_key(|it| it.place));
         // A new process may not have heard the predecessor of the old one yet.
         if predecessor.is_some() || !is_listening || !can_serve {
             let macs = predecessor.into_iter().flat_map(|it| &it.addresses);

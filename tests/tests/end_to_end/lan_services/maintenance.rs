@@ -110,6 +110,10 @@ fn the_last_host_keeps_the_vips_and_a_stop_hands_them_over() {
     let mut pair = Pair::with_mode(Mode::Direct, HOSTS);
     pair.wait_for_holder(Some(0));
     assert_eq!(pair.balancers[1].client.show("status")["failover"][0]["holder"], "lb-a");
+    // A drain ends only once each host has heard the other as ready.
+    pair.balancers[0].client.run("drain");
+    pair.balancers[0].client.run("activate");
+    pair.wait_for_holder(Some(0));
     pair.balancers[0].switch.take().unwrap().stop().unwrap();
     assert_eq!(pair.balancers[1].service()["holds_vips"], true);
     let error = pair.balancers[1].client.error_of("drain --timeout 1s");
