@@ -62,6 +62,7 @@ impl ApiServer {
             // Finish the packets that have left the kernel's queues. The others wait there for the
             // next process.
             self.daemon.borrow().switch().plane.pause().map_err(SwitchError::from)?;
+            self.daemon.borrow().switch().plane.admit_waiting_flows();
             self.daemon.borrow_mut().store_sas();
         }
         drop((self.daemon, self.socket));

@@ -527,6 +527,15 @@ impl Table {
         }
     }
 
+    /// Lets the flows that wait for the slow path's backlog forward at once. Call it when the workers
+    /// have stopped for good, since no backlog drains then.
+    pub fn admit_waiting(&self) {
+        let [waiting, admitted] = [Admission::AfterBacklog, Admission::AtOnce].map(|it| it as u64);
+        for entry in self.entries() {
+            _ = entry.slot.admission.compare_exchange(waiting, admitted, Relaxed, Relaxed);
+        }
+    }
+
     /// All flows, retired ones included.
     pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
         (0..self.capacity)

@@ -267,6 +267,11 @@ impl Sweeper {
         self.finish_pass(clock);
     }
 
+    /// See [`Table::admit_waiting`].
+    pub fn admit_waiting(&self) {
+        self.table.admit_waiting();
+    }
+
     fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> SweepPass<'t> {
         self.set_time(now);
         self.catch_up(now, clock);

@@ -343,6 +343,14 @@ impl Plane {
         self.age_flows();
     }
 
+    /// Lets the offloaded flows that wait for the workers forward at once. Call it before the process
+    /// ends, when the workers are paused.
+    pub fn admit_waiting_flows(&self) {
+        if let Some(offload) = &self.offload {
+            offload.admit_waiting();
+        }
+    }
+
     /// Counts the tunnel packets that the kernel has dropped on their way to the workers.
     pub(crate) fn count_slow_path_drops(&self) {
         if let Some(offload) = &self.offload {

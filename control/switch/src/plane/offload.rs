@@ -94,6 +94,10 @@ impl FlowOffload {
         self.sweeper.borrow_mut().sweep(tables, now, monotonic().into());
     }
 
+    pub(super) fn admit_waiting(&self) {
+        self.sweeper.borrow().admit_waiting();
+    }
+
     /// Updates the underlay's drop counter, with a netlink query.
     pub(super) fn count_slow_path_drops(&self) {
         self.slow_path_drops.borrow_mut().iter_mut().for_each(vxlan::SlowPathDrops::poll);
