@@ -19,6 +19,7 @@ use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops::{self, drop};
 use crate::packet::address::Address;
+use crate::packet::fragment::Fragment;
 use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::Ends;
@@ -38,26 +39,33 @@ fn hops_of(addresses: MacAddresses) -> u8 {
     if [a, b, c] == PASSED_PREFIX { hops } else { 0 }
 }
 
+/// Whether a packet for the gateway needs [`receive`].
+#[inline(always)]
+pub(super) fn applies(lan: &Lan, addresses: MacAddresses) -> bool {
+    lan.has_predecessors() || hops_of(addresses) > 0
+}
+
 /// Passes a packet for the gateway on if it is the predecessor's. A request that was passed here
 /// gets its client's MAC address back. Returns the frame's new MAC addresses.
-#[inline(always)]
+#[cold]
+#[inline(never)]
 pub(super) fn receive(
     state: &mut WorkerState,
     tables: &Tables,
     (services, lan): (&Services, &Lan),
     from: &Origin<'_>,
     addresses: MacAddresses,
-    flow: &Flow,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let is_in_handover = lan.has_predecessors() || hops_of(addresses) > 0;
-    if !is_in_handover
-        || flow.protocol() != protocol::TCP
-        || flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
-    {
+    let first_fragment = || Flow::read(packet, Fragment::of(packet)?.headers);
+    let is_mid_stream = |flow: &Flow| {
+        flow.protocol() == protocol::TCP && flow.tcp_flags & (tcp::SYN | tcp::ACK) != tcp::SYN
+    };
+    let Some(flow) = &Flow::of(packet).or_else(first_fragment).filter(is_mid_stream) else {
         return Continue(addresses);
-    }
+    };
     match services.find(Listener { protocol: protocol::TCP, socket: flow.tuple.destination }) {
+        Some(_) if lan.refuses(flow.tuple.destination.address) => Continue(addresses),
         Some(service) => {
             let is_direct = service.routes_directly();
             receive_request(state, tables, from, addresses, (flow, is_direct), packet)

@@ -62,7 +62,14 @@ fn translate_with_services<T: Trace>(
 ) -> Step<MacAddresses> {
     state.translated = None;
     let addresses = match services.lan() {
-        Some(lan) => lan_neighbors::receive::<T>(state, lan, from, addresses, packet)?,
+        Some(lan) => {
+            let addresses = lan_neighbors::receive::<T>(state, lan, from, addresses, packet)?;
+            if addresses.destination == from.gateway_mac && handover::applies(lan, addresses) {
+                handover::receive(state, tables, (services, lan), from, addresses, packet)?
+            } else {
+                addresses
+            }
+        }
         None => addresses,
     };
     if addresses.is_to_group() || is_echo_request(packet) {
@@ -231,12 +238,6 @@ fn translate_request<T: Trace>(
     if lan.is_some_and(|lan| lan.refuses(destination.address)) {
         return Break(Verdict::Drop(drops::VIP_STANDBY));
     }
-    let addresses = match lan {
-        Some(lan) => {
-            handover::receive(state, tables, (services, lan), from, addresses, &flow, packet)?
-        }
-        None => addresses,
-    };
     let find_service =
         || services.find(listener).filter(|_| !is_reply_to_vip(state, tables, from, &flow));
     let is_source_mac = |mac: MacAddr| mac.to_u64() == addresses.source;
