@@ -37,6 +37,13 @@ const INITIAL_AGE: Duration = Duration::from_secs(3600);
 /// A notice that has waited in a queue makes its arrival seem later, by at most this much.
 const MAX_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
+/// The `arrived` and `previous` of the last notice that was accepted while a guest was elsewhere.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrivals {
+    latest: Duration,
+    previous: Option<Duration>,
+}
+
 /// A host whose notices count.
 enum Sender {
     Lan,
@@ -104,11 +111,10 @@ impl Daemon {
             if !attachment.guest.config.is_movable() || state.location != Some(Location::Here) {
                 continue;
             }
-            let age = age_of(&state);
-            self.send_notice(
-                &attachment.network,
-                &Notice::Location { mac: attachment.guest.mac.0, age, arrived: state.arrived },
-            );
+            let Attachment { guest, network, .. } = &attachment;
+            let (age, arrived) = (age_of(&state), state.arrived);
+            let previous = self.arrivals(network, guest.mac).map(|arrivals| arrivals.latest);
+            self.send_notice(network, &Notice::Location { mac: guest.mac.0, age, arrived, previous });
             self.send_lease(&attachment);
             let interval = (age / 2).clamp(MIN_NOTICE_INTERVAL, MAX_NOTICE_INTERVAL);
             self.guests.next_notices.insert(name, now + interval);
@@ -127,16 +133,18 @@ impl Daemon {
         let network = self.network_at(event.subject)?;
         let sender = self.sender_at(&network, event.from)?;
         match *notice {
-            Notice::Location { mac, age, arrived } => {
+            Notice::Location { mac, age, arrived, previous } => {
                 let mac = MacAddr(mac);
                 if self.is_outdated(&network, mac, age, arrived) {
                     return self.repeat_notice(&network, mac);
                 }
                 self.on_location(&network, mac, age, sender);
-                let standby =
-                    self.movable_guest(&network, mac).filter(|found| found.guest.is_standby)?;
-                self.guests.earlier_arrivals.insert(standby.name().to_owned(), arrived);
-                Some(())
+                let model = self.local.model();
+                let guest = model.guest_with_mac(&network.spec.name, mac);
+                let is_elsewhere = guest.is_some_and(|guest| guest.is_standby)
+                    || model.remotes.contains_key(&(network.id, mac));
+                let arrivals = Arrivals { latest: arrived, previous };
+                is_elsewhere.then(|| _ = self.guests.arrivals.insert((network.id, mac), arrivals))
             }
             Notice::Lease { mac, address, remaining } => {
                 let attachment = self.movable_guest(&network, MacAddr(mac))?;
@@ -161,12 +169,16 @@ impl Daemon {
         arrived: Duration,
     ) -> bool {
         let known_age = age_of(&self.local.guest_state(&network.spec.name, mac));
-        match self.movable_guest(network, mac).filter(|found| !found.guest.is_standby) {
-            Some(local) => {
-                age >= known_age || self.guests.earlier_arrivals.get(local.name()) == Some(&arrived)
-            }
-            None => age >= known_age + MAX_NOTICE_DELAY,
+        let known = self.arrivals(network, mac);
+        if self.movable_guest(network, mac).is_some_and(|found| !found.guest.is_standby) {
+            return age >= known_age || known.is_some_and(|known| known.latest == arrived);
         }
+        let is_superseded = known.is_some_and(|known| known.previous == Some(arrived));
+        age >= known_age + MAX_NOTICE_DELAY || is_superseded && known_age < MAX_NOTICE_DELAY
+    }
+
+    fn arrivals(&self, network: &Network, mac: MacAddr) -> Option<Arrivals> {
+        self.guests.arrivals.get(&(network.id, mac)).copied()
     }
 
     /// Sends the next notice of a guest on this host early.
@@ -202,6 +214,8 @@ impl Daemon {
         if let Some(attachment) = departed {
             tracing::info!(port = attachment.name(), "guest has left for another host");
             self.send_lease(attachment);
+        } else {
+            tracing::info!(network = network.spec.name, %mac, "remote has moved to another peer");
         }
         Some(())
     }

@@ -5,12 +5,12 @@ mod addressing;
 mod learning;
 mod migration;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dataplane::ids::{MacAddr, PortId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::pipeline::Egress;
 use model::objects::{Endpoint, Model, Network};
 use model::{Guest, GuestState};
@@ -33,9 +33,8 @@ const CHANGE_BURST: u32 = 10;
 pub(crate) struct GuestTimers {
     /// When each guest's location is next sent to other hosts, by its name.
     next_notices: HashMap<String, Instant>,
-    /// For each guest, the last arrival on another host that was known while the guest was not on
-    /// this one.
-    earlier_arrivals: HashMap<String, Duration>,
+    /// For the guests and remotes that have been on other hosts, by network and MAC address.
+    arrivals: HashMap<(SegmentId, MacAddr), migration::Arrivals>,
     next_advertisements: Option<Instant>,
     /// Until when each guest has used up its rate of changes, by its network's host stack and its
     /// MAC address.
@@ -125,7 +124,9 @@ impl Daemon {
             self.guests.next_advertisements = Some(now + protocols::guest::router::INTERVAL);
         }
         let model = self.local.model().clone();
-        self.guests.earlier_arrivals.retain(|name, _| model.guest(name).is_some());
+        let key_of = |guest: &Guest| Some((model.networks.get(&guest.config.network)?.id, guest.mac));
+        let guests = HashSet::<_>::from_iter(model.guests().filter_map(key_of));
+        self.guests.arrivals.retain(|key, _| guests.contains(key) || model.remotes.contains_key(key));
         self.guests.unanswered.retain(|name, requests| {
             requests.is_recent(now) && model.guest(name).is_some_and(|guest| guest.uses_lan_dhcp)
         });

@@ -34,6 +34,8 @@ pub enum Notice {
         /// The time of that arrival by the sender's clock. A receiver uses it only to recognise a
         /// repeated notice.
         arrived: Duration,
+        /// The `arrived` of the last notice that the sender has accepted before that arrival.
+        previous: Option<Duration>,
     },
     /// The DHCP lease of a guest that is or was on the sending host.
     Lease {

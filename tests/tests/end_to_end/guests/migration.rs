@@ -81,6 +81,7 @@ fn guest_cannot_take_anothers_addresses(fabric: Fabric) {
         mac: mac(MOVER).0,
         age: Duration::ZERO,
         arrived: Duration::ZERO,
+        previous: None,
     };
     let mut frame = notice.frame(0);
     frame[6..12].copy_from_slice(&mac(12).0);
@@ -164,6 +165,36 @@ fn delayed_notice_of_an_earlier_arrival_does_not_undo_a_move() {
     other.migrate(&hosts.hosts[1]).unwrap();
     wait_until("the other guest has left", || departures("vm11") == 1);
     assert_eq!(departures("vm10"), 1);
+}
+
+#[test]
+fn delayed_notice_does_not_mislead_a_third_host() {
+    let testbed = Testbed::empty();
+    let (hosts, mut mover, fixed) = start(&testbed, Fabric::StaticOverlay, "");
+    let mut at_third_host = Raw::open(&hosts.hosts[2], "eth0");
+    let frames = [1, 0].map(|host| {
+        wait_until("the guest has moved", || {
+            mover.migrate(&hosts.hosts[host]).unwrap();
+            fixed.iter().all(|guest| guest.can_ping(address(MOVER)))
+        });
+        at_third_host.take_queued(&[])
+    });
+    let is_notice = |frame: &&raw::Frame| frame.0.windows(10).any(|text| text == b"\"location\"");
+    let notices = Vec::from_iter(frames[0].iter().filter(is_notice));
+    assert!(!notices.is_empty());
+    let sender = Raw::open(&hosts.lan, "port2");
+    notices.iter().for_each(|(frame, offload)| sender.send(frame, *offload));
+    // The notices of another guest's move follow those through the same queue.
+    let moves = |number| {
+        let log = testbed.log_of(&hosts.hosts[2]);
+        let mac = mac(number).to_string();
+        log.lines().filter(|line| line.contains("remote has moved") && line.contains(&mac)).count()
+    };
+    let [_, mut other, _] = fixed;
+    hosts.prepare_move("vm12", 1, 0).unwrap();
+    other.migrate(&hosts.hosts[0]).unwrap();
+    wait_until("the other guest has moved", || moves(12) == 1);
+    assert_eq!(moves(MOVER), 2);
 }
 
 /// During a live migration, both hypervisors have their TAP open.

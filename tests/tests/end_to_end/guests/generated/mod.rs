@@ -186,8 +186,13 @@ impl Run<'_> {
         self.checked.iter().find_map(|(frame, is_forged)| {
             let [kernel, heddle] = &self.deliveries[*frame];
             let is_expected = if *is_forged { heddle.is_empty() } else { heddle == kernel };
-            (kernel.is_empty() || !is_expected)
-                .then(|| format!("forged: {is_forged}, kernel: {kernel:?}, heddle: {heddle:?}"))
+            (kernel.is_empty() || !is_expected).then(|| {
+                let receivers = [kernel, heddle].map(|deliveries| {
+                    Vec::from_iter(deliveries.iter().map(|(station, vlan, _)| (station, vlan)))
+                });
+                let frames = [kernel, heddle].map(|deliveries| deliveries.first());
+                format!("frame {frame}, forged: {is_forged}, kernel and heddle: {receivers:?}, {frames:02x?}")
+            })
         })
     }
 
@@ -223,6 +228,7 @@ fn compare(fabric: Fabric, anti_spoof: bool) {
         }
         for _ in 0..EVENTS {
             run.next_event();
+            println!("frames from {}", run.deliveries.len());
             (0..FRAMES_PER_EVENT).for_each(|_| run.send_random_frame());
             wait_for_eq("the same frames reach the same stations", &None, || {
                 run.first_difference()
