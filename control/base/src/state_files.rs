@@ -45,6 +45,8 @@ state_files! {
     GUEST_MACS = "guest-macs-1.json", Required("set each guest's `mac` to that of its machine");
     /// The hosts, leases and learned addresses of guests.
     GUESTS = "guests-1.json", Required("set `standby` on each guest that runs on another host");
+    /// This host's part in keeping connections through a move of VIPs.
+    HANDOVERS = "handovers-1.json", Rebuilt;
     /// The pairs of service and backend that pass all of their checks.
     HEALTH = "health-1.json", Rebuilt;
     /// What heddle has changed in the host's kernel, for one boot.

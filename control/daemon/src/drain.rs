@@ -6,7 +6,6 @@ use std::path::Path;
 
 use base::state_files::DRAINED;
 use cluster::Liveness;
-use pipelines::tables::conntrack::Phase;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +26,8 @@ pub struct DrainProgress {
     pub by_swarm: bool,
     /// The floating addresses and the VIPs with failover that it holds.
     pub addresses: BTreeSet<IpAddr>,
-    /// The open TCP connections that it serves for such VIPs, also for those that have moved.
+    /// The open TCP connections and active UDP flows that it serves for such VIPs, also for those
+    /// that have moved.
     pub connections: usize,
 }
 
@@ -62,13 +62,13 @@ impl Daemon {
         let vips_of = |name| model.services.get(name).into_iter().flat_map(|it| it.vips.clone());
         let held_vips = state.held_services.iter().flat_map(vips_of);
         let served_vips = held_vips.clone().chain(finishing.flat_map(vips_of));
-        let connections = self.switch().tcp_connections_to(served_vips);
-        let is_open = |it: &Phase| matches!(it, Phase::Open | Phase::ClientFin | Phase::BackendFin);
+        let connections = self.switch().connections_to(served_vips);
+        let now = self.switch().plane.now().tick();
         DrainProgress {
             drained: self.is_drained(),
             by_swarm: self.is_drained_by_swarm(),
             addresses: held_vips.chain(self.floating.held_addresses().clone()).collect(),
-            connections: connections.filter(is_open).count(),
+            connections: connections.filter(|entry| entry.is_in_use(now)).count(),
         }
     }
 

@@ -23,8 +23,8 @@ pub struct LanState {
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, ResolvedHop>>,
     /// The services with failover whose VIPs this host holds.
     pub held_services: BTreeSet<String>,
-    /// The services with failover that have connections on a previous holder.
-    #[serde(default)]
+    /// By the name of a service with failover. They are stored apart.
+    #[serde(skip)]
     pub handovers: BTreeMap<String, Handover>,
     /// `None` without conflict detection: this host has all of its addresses. It is stored apart.
     #[serde(skip)]
@@ -37,7 +37,7 @@ pub struct Handover {
     /// Whether this host has given the VIPs up, and still serves the packets that reach it.
     pub is_finishing: bool,
     /// The MAC address in each network of the host that gets the packets without an entry here.
-    pub predecessor: BTreeMap<String, u64>,
+    pub secondary: BTreeMap<String, u64>,
 }
 
 /// A next hop that has answered ARP or neighbour discovery.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::{ethernet, protocol};
+use dataplane::wire::ethernet;
 
 use super::published::{self, RELAY_MAC};
 use super::translate::{is_remote, is_via_host_port};
@@ -84,7 +84,7 @@ pub(crate) fn translate<T: Trace>(
             let vip = error.inner_tuple.source.address;
             let is_served = error.addrs.destination.address == vip
                 && !tables.lan(from.segment).is_some_and(|lan| lan.refuses(vip));
-            if is_served && error.inner.protocol == protocol::TCP {
+            if is_served {
                 handover::pass(state, tables, from, addresses, vip, packet)?;
             }
             if is_served && let Some(backend) = stateless::hashed_backend(state, tables, &request) {

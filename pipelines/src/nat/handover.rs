@@ -1,6 +1,8 @@
-//! Passes the TCP packets that have no conntrack entry to the host that has held their VIP before,
-//! so that a planned move breaks no connection. Datagrams are not passed: nothing tells a flow's
-//! first one from the later ones.
+//! Passes the packets that have no conntrack entry to the *secondary*, the host that has held their
+//! VIP before, so that a planned move breaks no connection.
+//!
+//! The hosts pass packets in a ring. Nothing tells the first datagram of a flow from a later one, so
+//! the holder begins a flow only with a datagram that has returned.
 //!
 //! A passed frame cannot keep its source MAC address, which the LAN's switches would learn. Its new
 //! one marks it as passed, and counts its hops.
@@ -23,13 +25,13 @@ use crate::packet::fragment::Fragment;
 use crate::packet::headers::header_mut;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::Ends;
-use crate::tables::Tables;
 use crate::tables::conntrack::{Connection, Lookup, Target, probe};
 use crate::tables::services::{Lan, Listener, Services};
+use crate::tables::{Features, Tables};
 
 /// A passed frame's source is this prefix, its hops, and the end of the gateway's MAC address.
 const PASSED_PREFIX: [u8; 3] = [0x0a, 0x68, 0x64];
-/// The hosts pass packets in a ring, so one that no host knows needs a limit.
+/// Ends the path of a packet that no host knows.
 const MAX_HOPS: u8 = 3;
 
 /// Zero for a frame that was not passed.
@@ -42,10 +44,10 @@ fn hops_of(addresses: MacAddresses) -> u8 {
 /// Whether a packet for the gateway needs [`receive`].
 #[inline(always)]
 pub(super) fn applies(lan: &Lan, addresses: MacAddresses) -> bool {
-    lan.has_predecessors() || hops_of(addresses) > 0
+    lan.has_secondaries() || hops_of(addresses) > 0
 }
 
-/// Passes a packet for the gateway on if it is the predecessor's. A request that was passed here
+/// Passes a packet for the gateway on if it is the secondary's. A request that was passed here
 /// gets its client's MAC address back. Returns the frame's new MAC addresses.
 #[cold]
 #[inline(never)]
@@ -57,47 +59,64 @@ pub(super) fn receive(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    let first_fragment = || Flow::read(packet, Fragment::of(packet)?.headers);
-    let is_mid_stream = |flow: &Flow| {
-        flow.protocol() == protocol::TCP && flow.tcp_flags & (tcp::SYN | tcp::ACK) != tcp::SYN
-    };
-    let Some(flow) = &Flow::of(packet).or_else(first_fragment).filter(is_mid_stream) else {
+    let is_tcp = |flow: &Flow| flow.protocol() == protocol::TCP;
+    let first_fragment = || Flow::read(packet, Fragment::of(packet)?.headers).filter(is_tcp);
+    let is_syn = |flow: &Flow| flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
+    let Some(flow) = &Flow::of(packet).or_else(first_fragment).filter(|flow| !is_syn(flow)) else {
         return Continue(addresses);
     };
-    match services.find(Listener { protocol: protocol::TCP, socket: flow.tuple.destination }) {
-        Some(_) if lan.refuses(flow.tuple.destination.address) => Continue(addresses),
-        Some(service) => {
-            let is_direct = service.routes_directly();
-            receive_request(state, tables, from, addresses, (flow, is_direct), packet)
+    let vip = flow.tuple.destination;
+    let Some(service) = services.find(Listener { protocol: flow.protocol(), socket: vip }) else {
+        return receive_reply(state, tables, lan, from, addresses, flow, packet);
+    };
+    let is_passed = hops_of(addresses) > 0;
+    let lookup = flow.ct_key(from.segment, flow.tuple.source, Target::ToService(vip));
+    let client_mac = match find(state, &lookup).filter(|_| !lan.refuses(vip.address)) {
+        Some(connection) => {
+            Some(connection.mac).filter(|_| is_passed && tables.has_client_next_hop(&connection))
         }
-        None => receive_reply(state, tables, lan, from, addresses, flow, packet),
-    }
+        None => {
+            let client_mac = match flow.protocol() {
+                protocol::TCP if lan.refuses(vip.address) => return Continue(addresses),
+                protocol::TCP => pass(state, tables, from, addresses, vip.address, packet)
+                    .map_continue(|()| None)?,
+                _ => receive_datagram(state, tables, lan, from, addresses, flow, packet)?,
+            };
+            // A new entry would send the replies to the host that has passed the packet.
+            if is_passed && client_mac.is_none() && !service.routes_directly() {
+                return drop(drops::CONNECTION_ENDED);
+            }
+            client_mac
+        }
+    };
+    let Some(mac) = client_mac else { return Continue(addresses) };
+    set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]);
+    Continue(MacAddresses { source: mac.to_u64(), ..addresses })
 }
 
-#[inline(never)]
-fn receive_request(
+/// Passes a datagram without an entry on, unless it begins a flow on this host. Returns the MAC
+/// address of its client if it has returned to the holder.
+fn receive_datagram(
     state: &mut WorkerState,
     tables: &Tables,
+    lan: &Lan,
     from: &Origin<'_>,
     addresses: MacAddresses,
-    (flow, routes_directly): (&Flow, bool),
+    flow: &Flow,
     packet: &mut Packet,
-) -> Step<MacAddresses> {
+) -> Step<Option<MacAddr>> {
     let Ends { source: client, destination: vip } = flow.tuple;
-    let connection = find(state, &flow.ct_key(from.segment, client, Target::ToService(vip)));
-    if connection.is_none() {
-        pass(state, tables, from, addresses, vip.address, packet)?;
-    }
-    match connection {
-        _ if hops_of(addresses) == 0 => Continue(addresses),
-        Some(connection) if tables.has_client_next_hop(&connection) => {
-            set_macs(packet, [connection.mac, MacAddr::from_u64(addresses.destination)]);
-            Continue(MacAddresses { source: connection.mac.to_u64(), ..addresses })
+    let is_holder = !lan.is_standby(vip.address);
+    if hops_of(addresses) > 0 {
+        if is_holder && let Some(mac) = lan.passed_clients().find(client) {
+            return Continue(Some(mac));
         }
-        // A new entry would send the replies to the host that has passed the packet.
-        None if !routes_directly => drop(drops::CONNECTION_ENDED),
-        _ => Continue(addresses),
+    } else if is_holder && from.port.features.has(Features::CARD) {
+        lan.passed_clients().insert(client, MacAddr::from_u64(addresses.source));
+    } else {
+        return Continue(None);
     }
+    pass(state, tables, from, addresses, vip.address, packet).map_continue(|()| None)
 }
 
 /// Handles a packet of a backend whose default route has moved with the VIP. The replies to
@@ -115,8 +134,8 @@ fn receive_reply(
     let Ends { source: backend, destination: client } = flow.tuple;
     let has_backend = |segment: &_| {
         let services = tables.segment(*segment).and_then(|row| row.services.as_deref());
-        services
-            .is_some_and(|it| it.has_backend(Listener { protocol: protocol::TCP, socket: backend }))
+        let listener = Listener { protocol: flow.protocol(), socket: backend };
+        services.is_some_and(|services| services.has_backend(listener))
     };
     let segments = lan.served_segments(backend.address).chain([from.segment]).filter(has_backend);
     let lookups =
@@ -128,13 +147,14 @@ fn receive_reply(
     Continue(addresses)
 }
 
-/// A connection of this host, also one that has ended and gets a reset.
+/// A connection of this host, also a TCP connection that has ended and gets a reset.
 fn find(state: &WorkerState, lookup: &Lookup) -> Option<Connection> {
     let live = state.connections.find(lookup, state.tick).map(|entry| entry.connection);
-    live.or_else(|| Some(state.connections.find_ended(lookup, state.tick)?.0))
+    let ended = || Some(state.connections.find_ended(lookup, state.tick)?.0);
+    live.or_else(|| ended().filter(|_| lookup.protocol == protocol::TCP))
 }
 
-/// Sends a frame to the predecessor for a VIP or a backend. It continues only if there is none.
+/// Sends a frame to the secondary for a VIP or a backend. It continues only if there is none.
 #[cold]
 pub(super) fn pass(
     state: &mut WorkerState,
@@ -145,16 +165,16 @@ pub(super) fn pass(
     packet: &mut Packet,
 ) -> Step {
     let hops = hops_of(addresses);
-    let predecessor = tables.lan(from.segment).and_then(|lan| lan.predecessor(address));
-    let Some(predecessor) = predecessor.filter(|_| hops < MAX_HOPS) else { return Continue(()) };
-    // A SYN can create the entry at any time.
+    let secondary = tables.lan(from.segment).and_then(|lan| lan.secondary(address));
+    let Some(secondary) = secondary.filter(|_| hops < MAX_HOPS) else { return Continue(()) };
+    // Another packet can create the entry at any time.
     probe::refuse_new_entry()?;
     state.is_unrepeatable = true;
     let ([a, b, c], [.., e, f]) = (PASSED_PREFIX, MacAddr::from_u64(from.gateway_mac).0);
     let verdict =
-        other_network::send::<Untraced>(state, tables, from, (from.segment, predecessor), packet);
+        other_network::send::<Untraced>(state, tables, from, (from.segment, secondary), packet);
     if let Some(l2) = header_mut::<ethernet::Header>(packet, 0)
-        && l2.destination == predecessor
+        && l2.destination == secondary
     {
         l2.source = MacAddr([a, b, c, hops + 1, e, f]);
     }

@@ -64,6 +64,8 @@ impl<'a> Context<'a> {
         let is_eligible = !pair.ports.into_iter().any(|port| acl::applies_to(tables, port))
             && can_kernel_balance(service)
             && service.accepts_new(&entry)
+            // A datagram without an entry may be the secondary's.
+            && (protocol == TCP || lan.secondary(vip.address).is_none())
             && (entry.mac, entry.source, entry.idle) == (sender, client.port, service.settings().idle)
             && if is_masqueraded { source.address == snat_address } else { source == client }
             // A packet for a VIP may then be a reply.

@@ -4,6 +4,7 @@ mod choice;
 mod difference;
 mod former_ports;
 mod lan;
+mod passed_clients;
 mod round_robin;
 mod traffic;
 

@@ -42,15 +42,17 @@ fn put_machine(
     edit: fn(Lan) -> Lan,
 ) {
     let backend = Backend { socket: socket(address), mac: next_hop, weight: 1 };
-    let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(TCP) };
-    let service = Service::new(vec![backend], settings);
-    let listener = Listener { protocol: TCP, socket: socket(VIP) };
+    let services = [TCP, UDP].map(|protocol| {
+        let settings = Settings { masquerade: mode == Mode::Masquerade, ..Settings::of(protocol) };
+        let service =
+            Service::new(vec![backend], settings).with_direct_routing(mode == Mode::Direct);
+        (Listener { protocol, socket: socket(VIP) }, Arc::new(service))
+    });
     let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into()));
     let machine = ExternalBackend::new(address.0.into(), next_hop, subnet);
     let standby_vips = Vec::from_iter(is_standby.then_some(VIP.0.into()));
     let lan = Lan::new(vec![machine], vec![MACHINE.0.into()], standby_vips, None);
-    let service = Arc::new(service.with_direct_routing(mode == Mode::Direct));
-    let services = Services::new([(listener, service)], []);
+    let services = Services::new(services, []);
     tables.segment_mut(LEARNING).services =
         Some(Arc::new(services.with_lan(Some(edit(lan)), &Services::default())));
     tables.port_mut(card()).features = Features::CARD;
@@ -199,32 +201,29 @@ fn standby_drops_requests_and_keeps_its_connections() {
     assert_eq!(bench.phases(), [Phase::Opening]);
 }
 
-const PREDECESSOR: MacAddr = MacAddr([2, 0, 0, 0, 0, 68]);
+const SECONDARY: MacAddr = MacAddr([2, 0, 0, 0, 0, 68]);
 
 const fn passed(hops: u8) -> MacAddr {
     MacAddr([0x0a, 0x68, 0x64, hops, GATEWAY.0[4], GATEWAY.0[5]])
 }
 
 #[test]
-fn holder_passes_its_predecessor_only_the_segments_without_an_entry() {
+fn holder_passes_its_secondary_only_the_segments_without_an_entry() {
     let mut bench = balancer(Mode::Dnat);
-    let to_predecessor = |lan: Lan| {
-        lan.with_handovers(
-            vec![],
-            vec![(VIP.0.into(), PREDECESSOR), (MACHINE.0.into(), PREDECESSOR)],
-        )
+    let to_secondary = |lan: Lan| {
+        lan.with_handovers(vec![], vec![(VIP.0.into(), SECONDARY), (MACHINE.0.into(), SECONDARY)])
     };
-    bench.change(|tables| put_service_with(tables, Mode::Dnat, false, to_predecessor));
-    let sender = (PREDECESSOR, [10, 0, 9, 68]);
-    bench.send(card(), &arp(ArpOperation::REQUEST, PREDECESSOR, sender, sender.1));
+    bench.change(|tables| put_service_with(tables, Mode::Dnat, false, to_secondary));
+    let sender = (SECONDARY, [10, 0, 9, 68]);
+    bench.send(card(), &arp(ArpOperation::REQUEST, SECONDARY, sender, sender.1));
     let ack = |macs, ends| segment(macs, ends, Some(ACK), 0);
     for (source, ends) in [(ROUTER, [CLIENT, VIP]), (MACHINE_MAC, [MACHINE, CLIENT])].repeat(3) {
         let forwarded = bench.send(card(), &ack([source, GATEWAY], ends)).only(card());
-        assert_eq!(forwarded, ack([passed(1), PREDECESSOR], ends));
+        assert_eq!(forwarded, ack([passed(1), SECONDARY], ends));
     }
     bench.assert_no_allocation(card(), &from_client(ACK), 67);
     let forwarded = bench.send(card(), &ack([passed(2), GATEWAY], [CLIENT, VIP])).only(card());
-    assert_eq!(forwarded, ack([passed(3), PREDECESSOR], [CLIENT, VIP]));
+    assert_eq!(forwarded, ack([passed(3), SECONDARY], [CLIENT, VIP]));
     bench
         .send(card(), &ack([passed(3), GATEWAY], [CLIENT, VIP]))
         .assert_dropped("connection_ended");
@@ -233,6 +232,54 @@ fn holder_passes_its_predecessor_only_the_segments_without_an_entry() {
     bench.send(card(), &from_client(SYN));
     let forwarded = bench.send(card(), &from_client(ACK)).only(card());
     assert_eq!(forwarded, ack([GATEWAY, MACHINE_MAC], [CLIENT, MACHINE]));
+}
+
+fn datagram(macs: [MacAddr; 2], ends: [(IpAddr, u16); 2]) -> Vec<u8> {
+    segment(macs, ends, None, 0)
+}
+
+/// A balancer whose secondary is learned, and gets the packets for the VIP.
+fn balancer_with_secondary(is_standby: bool) -> Bench {
+    let mut bench = balancer(Mode::Dnat);
+    let edit = |lan: Lan| lan.with_handovers(vec![], vec![(VIP.0.into(), SECONDARY)]);
+    bench.change(|tables| put_service_with(tables, Mode::Dnat, is_standby, edit));
+    let sender = (SECONDARY, [10, 0, 9, 68]);
+    bench.send(card(), &arp(ArpOperation::REQUEST, SECONDARY, sender, sender.1));
+    bench
+}
+
+#[test]
+fn holder_begins_a_flow_only_with_a_datagram_that_has_returned() {
+    let mut bench = balancer_with_secondary(false);
+    let request = |source| datagram([source, GATEWAY], [CLIENT, VIP]);
+    for _ in 0..3 {
+        let forwarded = bench.send(card(), &request(ROUTER)).only(card());
+        assert_eq!(forwarded, datagram([passed(1), SECONDARY], [CLIENT, VIP]));
+    }
+    bench.assert_no_allocation(card(), &request(ROUTER), 67);
+    let of_another_client = datagram([passed(3), GATEWAY], [(CLIENT.0, 67), VIP]);
+    bench.send(card(), &of_another_client).assert_dropped("connection_ended");
+    assert_eq!(bench.phases(), []);
+
+    for source in [passed(2), ROUTER] {
+        let forwarded = bench.send(card(), &request(source)).only(card());
+        assert_eq!(forwarded, datagram([GATEWAY, MACHINE_MAC], [CLIENT, MACHINE]));
+        let reply = datagram([MACHINE_MAC, GATEWAY], [MACHINE, CLIENT]);
+        assert_eq!(
+            bench.send(card(), &reply).only(card()),
+            datagram([GATEWAY, ROUTER], [VIP, CLIENT])
+        );
+    }
+}
+
+#[test]
+fn standby_returns_only_passed_datagrams() {
+    let mut bench = balancer_with_secondary(true);
+    let request = |source| datagram([source, GATEWAY], [CLIENT, VIP]);
+    bench.send(card(), &request(ROUTER)).assert_dropped("vip_standby");
+    let forwarded = bench.send(card(), &request(passed(1))).only(card());
+    assert_eq!(forwarded, datagram([passed(2), SECONDARY], [CLIENT, VIP]));
+    assert_eq!(bench.phases(), []);
 }
 
 #[test]

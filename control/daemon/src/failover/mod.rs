@@ -63,14 +63,6 @@ impl Daemon {
         self.failover.groups.values().filter_map(|group| group.election.deadline(now)).min()
     }
 
-    /// Whether this host holds VIPs that another host is ready to take over.
-    pub(crate) fn has_vip_successor(&self) -> bool {
-        self.failover.groups.values().filter(|group| group.own.offer.holds).any(|group| {
-            let own = fitness_of(&group.own);
-            group.others().any(|it| it.place.is_some() && fitness_of(it).may_replace(own))
-        })
-    }
-
     /// Takes and gives up VIPs, and maintains the services on LANs. It fails when a worker is gone or
     /// stuck.
     pub fn maintain_lans(&mut self) -> Result<(), SwitchError> {
@@ -94,11 +86,11 @@ impl Daemon {
             let mut group = old.unwrap_or_else(|| self.new_group(host, &services, now));
             (group.addresses, group.own.host, group.own.group) = (addresses, host, key.1);
             group.expire(self.switch().has_lan_link(network), now);
-            self.poll_group(&mut group, &services, now);
+            let has_links = networks_of(&model, &services).all(|it| self.switch().has_lan_link(it));
+            self.poll_group(&mut group, &services, has_links, now);
+            handovers.extend(self.hand_over(&mut group, &services, has_links, now));
             let names = services.iter().map(|service| service.spec.name.clone());
-            held_services.extend(names.clone().filter(|_| group.own.offer.holds));
-            let handover = Some(&group.succession.handover).filter(|it| **it != Default::default());
-            handovers.extend(names.filter_map(|name| Some((name, handover?.clone()))));
+            held_services.extend(names.filter(|_| group.own.offer.holds));
             self.failover.groups.insert(key, group);
         }
         self.failover.stored.clear();
@@ -118,18 +110,22 @@ impl Daemon {
             true => Election::resumed(HostId(host), now),
             false => Election::new(HostId(host), true, now),
         };
-        let handover = state.handovers.get(name).cloned().unwrap_or_default();
-        let mut group = Group::new(election, Succession::new(handover, now), now);
+        let mut group = Group::new(election, Succession::new(state, name, now), now);
         group.own.offer.holds = is_held;
         group
     }
 
-    fn poll_group(&mut self, group: &mut Group, services: &Services<'_>, now: Instant) {
+    fn poll_group(
+        &mut self,
+        group: &mut Group,
+        services: &Services<'_>,
+        has_links: bool,
+        now: Instant,
+    ) {
         let model = self.local.model().clone();
         let (spec, has_held) = (&services[0].spec, group.own.offer.holds);
         group.hosts = spec.failover_hosts().iter().map(|name| number_of(name)).collect();
         let place = group.place_of(group.own.host);
-        let has_links = networks_of(&model, services).all(|it| self.switch().has_lan_link(it));
         let is_eligible = has_links && (place.is_some() || uses_keepalived(services));
         group.own.place = is_eligible.then_some(place.unwrap_or(0));
         group.own.offer = self.offer(if is_eligible { services } else { &[] });
@@ -155,9 +151,6 @@ impl Daemon {
                 self.local.switch.announce_vips_again(&network.spec.name);
             }
         }
-        let vips = || services.iter().flat_map(|service| service.vips.iter().copied());
-        let has_entries = || self.switch().tcp_connections_to(vips()).next().is_some();
-        group.follow_succession((has_held, has_links), has_entries, now);
     }
 
     /// Tells the other hosts that this one's notices may pause for a hot restart.

@@ -114,7 +114,10 @@ impl Daemon {
             let Attachment { guest, network, .. } = &attachment;
             let (age, arrived) = (age_of(&state), state.arrived);
             let previous = self.arrivals(network, guest.mac).map(|arrivals| arrivals.latest);
-            self.send_notice(network, &Notice::Location { mac: guest.mac.0, age, arrived, previous });
+            self.send_notice(
+                network,
+                &Notice::Location { mac: guest.mac.0, age, arrived, previous },
+            );
             self.send_lease(&attachment);
             let interval = (age / 2).clamp(MIN_NOTICE_INTERVAL, MAX_NOTICE_INTERVAL);
             self.guests.next_notices.insert(name, now + interval);

@@ -124,9 +124,12 @@ impl Daemon {
             self.guests.next_advertisements = Some(now + protocols::guest::router::INTERVAL);
         }
         let model = self.local.model().clone();
-        let key_of = |guest: &Guest| Some((model.networks.get(&guest.config.network)?.id, guest.mac));
+        let key_of =
+            |guest: &Guest| Some((model.networks.get(&guest.config.network)?.id, guest.mac));
         let guests = HashSet::<_>::from_iter(model.guests().filter_map(key_of));
-        self.guests.arrivals.retain(|key, _| guests.contains(key) || model.remotes.contains_key(key));
+        self.guests
+            .arrivals
+            .retain(|key, _| guests.contains(key) || model.remotes.contains_key(key));
         self.guests.unanswered.retain(|name, requests| {
             requests.is_recent(now) && model.guest(name).is_some_and(|guest| guest.uses_lan_dhcp)
         });

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 use model::ExternalPath;
@@ -42,23 +43,26 @@ pub(super) fn compile(model: &Model, network: &Network) -> Option<Lan> {
     Some(with_handovers(lan.with_foreign_backends(foreign_backends.collect()), model, network))
 }
 
-/// On a named bridge, only the holder of a VIP has an address from which to reach the backends.
 fn with_handovers(lan: Lan, model: &Model, network: &Network) -> Lan {
-    let (mut finishing_vips, mut predecessors) = (Vec::new(), Vec::new());
+    let (mut finishing_vips, mut secondaries) = (Vec::new(), Vec::new());
     let name = &network.spec.name;
-    let handovers = model.lan_state().handovers.iter().filter(|_| network.spec.bridge().is_none());
-    for (service, handover) in handovers {
-        let Some(service) = model.services.get(service) else { continue };
+    // On a named bridge, only the holder of a VIP has an address from which to reach machines.
+    let can_finish = |service: &&Arc<Service>| {
+        network.spec.bridge().is_none()
+            || service.targets().all(|target| model.external_path(service, target).is_none())
+    };
+    for (service, handover) in &model.lan_state().handovers {
+        let Some(service) = model.services.get(service).filter(can_finish) else { continue };
         let vips = service.vips.iter().copied().filter(|_| service.spec.network == *name);
         finishing_vips.extend(vips.clone().filter(|_| handover.is_finishing).map(Address::from));
         let paths = model.external_paths(service);
         let backends = paths.filter(|_| service.spec.network_of_backends() == name);
-        if let Some(mac) = handover.predecessor.get(name).copied().map(MacAddr::from_u64) {
+        if let Some(mac) = handover.secondary.get(name).copied().map(MacAddr::from_u64) {
             let addresses = vips.chain(backends.map(|path| path.address));
-            predecessors.extend(addresses.map(|address| (address.into(), mac)));
+            secondaries.extend(addresses.map(|address| (address.into(), mac)));
         }
     }
-    lan.with_handovers(finishing_vips, predecessors)
+    lan.with_handovers(finishing_vips, secondaries)
 }
 
 /// The VIPs that have no backend at any port, and may get one in a moment. Their packets are

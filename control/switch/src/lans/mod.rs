@@ -17,12 +17,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
-use dataplane::wire::protocol::TCP;
 use model::Handover;
 use model::objects::Network;
 use pipelines::packet::address::Address;
 use pipelines::tables::Features;
-use pipelines::tables::conntrack::Phase as TcpPhase;
+use pipelines::tables::conntrack::Found;
 use protocols::guest::notice::Notice;
 use protocols::snooping::{Outgoing, Snooper};
 
@@ -102,16 +101,15 @@ impl Switch {
         }
     }
 
-    /// The phases of the TCP connections to these VIPs. This searches the whole conntrack table.
-    pub fn tcp_connections_to(
+    /// The conntrack entries of these VIPs. This searches the whole table.
+    pub fn connections_to(
         &self,
         vips: impl Iterator<Item = IpAddr>,
-    ) -> impl Iterator<Item = TcpPhase> {
+    ) -> impl Iterator<Item = Found<'_>> {
         let vips = BTreeSet::from_iter(vips.map(Address::from));
-        let entries = self.plane.connections().iter(self.plane.now().tick());
-        entries
-            .filter(move |(it, _)| it.protocol == TCP && vips.contains(&it.service.address))
-            .map(|(_, phase)| phase)
+        let (table, now) = (self.plane.connections(), self.plane.now().tick());
+        let entries = table.iter(now).filter(move |(it, _)| vips.contains(&it.service.address));
+        entries.filter_map(move |(connection, _)| table.find(&connection.request(), now))
     }
 
     /// Whether any of a network's cards has a carrier, and is not blocked.

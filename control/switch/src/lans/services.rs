@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use base::state_files::LANS;
+use base::state_files::{HANDOVERS, LANS};
 use dataplane::ids::PortId;
 use model::objects::{Model, Network};
 use model::{LanState, ResolvedHop};
@@ -73,6 +73,7 @@ impl LanServices {
         self.state_dir = Some(state_dir.to_owned());
         let mut state: LanState = LANS.load(state_dir).unwrap_or_default();
         state.addresses = addresses::load(state_dir).filter(|_| !self.skips_probes);
+        state.handovers = HANDOVERS.load(state_dir).unwrap_or_default();
         if !is_hot_restart {
             state.held_services.clear();
         }
@@ -105,9 +106,10 @@ impl LanServices {
         if old.addresses != state.addresses {
             addresses::store(directory, state.addresses.as_ref());
         }
-        if (&old.next_hops, &old.held_services, &old.handovers)
-            != (&state.next_hops, &state.held_services, &state.handovers)
-        {
+        if old.handovers != state.handovers {
+            HANDOVERS.store_or_log(directory, &state.handovers);
+        }
+        if (&old.next_hops, &old.held_services) != (&state.next_hops, &state.held_services) {
             LANS.store_or_log(directory, state);
         }
     }

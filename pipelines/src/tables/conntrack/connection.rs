@@ -64,7 +64,8 @@ impl Connection {
         self.service == self.backend
     }
 
-    pub(crate) const fn request(&self) -> Lookup {
+    /// The lookup for a packet of the client.
+    pub const fn request(&self) -> Lookup {
         let Self { segment, protocol, client, service, .. } = *self;
         Lookup { segment, protocol, client, direction: Target::ToService(service) }
     }

@@ -189,6 +189,14 @@ impl Found<'_> {
         self.state.age(&self.connection, now)
     }
 
+    /// Whether both ends have used the connection and may go on. A datagram flow counts after its
+    /// second exchange, until it has been silent for 30 s.
+    pub fn is_in_use(&self, now: Tick) -> bool {
+        self.state.evictable().is_none()
+            && (self.connection.protocol == dataplane::wire::protocol::TCP
+                || self.age(now) < state::SINGLE_EXCHANGE_TIMEOUT_SECONDS)
+    }
+
     /// Frees the slot. Returns false if the entry's state has changed since the lookup.
     pub fn end(&self) -> bool {
         let old = self.state.0;

@@ -106,7 +106,7 @@ impl Event {
 /// the short timeout still applies.
 const FIRST_REPLY_PHASE: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
-const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
+pub(super) const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
 
 /// The kinds of entries that give way in a full table. A flood leaves entries of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

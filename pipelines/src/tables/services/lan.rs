@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dataplane::ids::{MacAddr, SegmentId};
 
+use super::passed_clients::PassedClients;
 use crate::packet::address::Address;
 use crate::tables::routes::Subnet;
 
@@ -21,8 +22,9 @@ pub struct Lan {
     standby_vips: Vec<Address>,
     /// Those of them whose packets this host still serves.
     finishing_vips: Vec<Address>,
-    /// The VIPs and backends that have connections on a previous holder, each with that host.
-    predecessors: Vec<(Address, MacAddr)>,
+    /// The VIPs and backends whose packets without an entry go to another host, each with that host.
+    secondaries: Vec<(Address, MacAddr)>,
+    passed_clients: PassedClients,
     /// The MAC address of the VIPs on a named bridge, whose kernel takes the gateway's frames.
     bridge_mac: Option<MacAddr>,
     /// The addresses that the control plane resolves.
@@ -89,18 +91,18 @@ impl Lan {
         Self { backends, standby_vips, bridge_mac, next_hops, heard_macs, ..Self::default() }
     }
 
-    /// Sets the standby VIPs whose packets this host still serves, and the VIPs and backends that
-    /// have connections on a previous holder, each with that host's MAC address.
+    /// Sets the standby VIPs whose packets this host still serves, and the VIPs and backends whose
+    /// packets without an entry go to another host, each with that host's MAC address.
     #[must_use]
     pub fn with_handovers(
         self,
         mut finishing_vips: Vec<Address>,
-        mut predecessors: Vec<(Address, MacAddr)>,
+        mut secondaries: Vec<(Address, MacAddr)>,
     ) -> Self {
         finishing_vips.sort_unstable();
-        predecessors.sort_by_key(|(address, _)| *address);
-        predecessors.dedup_by_key(|(address, _)| *address);
-        Self { finishing_vips, predecessors, ..self }
+        secondaries.sort_by_key(|(address, _)| *address);
+        secondaries.dedup_by_key(|(address, _)| *address);
+        Self { finishing_vips, secondaries, ..self }
     }
 
     /// Sets the machines that are backends of other networks' services, each with such a network.
@@ -138,12 +140,23 @@ impl Lan {
         }
     }
 
-    /// Keeps the unread messages of the `previous` table, if that has the same next hops.
-    pub(super) fn succeeding(self, previous: Option<&Self>) -> Self {
-        match previous.filter(|previous| previous.next_hops == self.next_hops) {
-            Some(previous) => Self { heard_macs: Arc::clone(&previous.heard_macs), ..self },
-            None => self,
+    /// Keeps the passed clients of the `previous` table, and its unread messages if it has the same
+    /// next hops.
+    pub(super) fn succeeding(mut self, previous: Option<&Self>) -> Self {
+        if let Some(previous) = previous {
+            self.passed_clients = previous.passed_clients.clone();
+            if previous.next_hops == self.next_hops {
+                self.heard_macs = Arc::clone(&previous.heard_macs);
+            }
         }
+        if self.has_secondaries() && !self.passed_clients.has_slots() {
+            self.passed_clients = PassedClients::with_slots();
+        }
+        self
+    }
+
+    pub(crate) const fn passed_clients(&self) -> &PassedClients {
+        &self.passed_clients
     }
 
     #[inline(always)]
@@ -172,14 +185,14 @@ impl Lan {
     }
 
     #[inline(always)]
-    pub(crate) fn has_predecessors(&self) -> bool {
-        !self.predecessors.is_empty()
+    pub(crate) fn has_secondaries(&self) -> bool {
+        !self.secondaries.is_empty()
     }
 
-    /// The previous holder that has connections of a VIP or a backend.
-    pub(crate) fn predecessor(&self, address: Address) -> Option<MacAddr> {
-        let index = self.predecessors.binary_search_by_key(&address, |(address, _)| *address);
-        self.predecessors.get(index.ok()?).map(|(_, mac)| *mac)
+    /// The host that gets the packets without an entry, for a VIP or from a backend.
+    pub(crate) fn secondary(&self, address: Address) -> Option<MacAddr> {
+        let index = self.secondaries.binary_search_by_key(&address, |(address, _)| *address);
+        self.secondaries.get(index.ok()?).map(|(_, mac)| *mac)
     }
 
     #[inline(always)]
@@ -192,8 +205,7 @@ impl Lan {
         let backends = self.backends.iter().filter(|old| other.backend(old.address) != Some(old));
         let is_changed =
             |vip: &Address| !other.is_standby(*vip) || self.refuses(*vip) != other.refuses(*vip);
-        let passed =
-            self.predecessors.iter().filter(|(it, mac)| other.predecessor(*it) != Some(*mac));
+        let passed = self.secondaries.iter().filter(|(it, mac)| other.secondary(*it) != Some(*mac));
         let vips =
             self.standby_vips.iter().copied().filter(is_changed).chain(passed.map(|it| it.0));
         let foreign = self.foreign_backends.iter();
@@ -202,14 +214,14 @@ impl Lan {
     }
 }
 
-/// The messages that workers have heard take no part.
+/// What workers have recorded takes no part.
 impl PartialEq for Lan {
     fn eq(&self, other: &Self) -> bool {
         (&self.backends, &self.standby_vips, self.bridge_mac, &self.next_hops)
             == (&other.backends, &other.standby_vips, other.bridge_mac, &other.next_hops)
             && self.foreign_backends == other.foreign_backends
             && self.finishing_vips == other.finishing_vips
-            && self.predecessors == other.predecessors
+            && self.secondaries == other.secondaries
     }
 }
 

@@ -87,6 +87,71 @@ fn reboot_in_turn(mode: Mode) {
     println!("figure: {mode:?}: the slowest new connection takes {longest:.1?}");
 }
 
+test_cases! {
+    masqueraded_udp_flows_keep_their_backends: move_udp_flows(Mode::Masquerade),
+    udp_flows_of_a_gateway_keep_their_backends: move_udp_flows(Mode::Gateway),
+    directly_routed_udp_flows_keep_their_backends: move_udp_flows(Mode::Direct),
+}
+
+/// The flows begin before a drain, before the failback and after it.
+fn move_udp_flows(mode: Mode) {
+    let pair = Pair::with_mode(mode, &format!("{HOSTS}\nbalance = \"round_robin\""));
+    pair.wait_for_holder(Some(0));
+    // Enough for service flows, which must not take the other host's datagrams for new flows.
+    (0..4096).for_each(|_| _ = exchange_datagram(&pair.lan.far, vips()[0], 67));
+    let mut flows = Vec::new();
+    let mut add_and_check_flows = || {
+        for client in [&pair.lan.near, &pair.lan.far].repeat(4) {
+            let sockets = vips().map(|vip| client.connect_udp((vip, UDP_PORT).into(), TIMEOUT));
+            flows.extend(sockets.map(|socket| (request_banner(&socket).unwrap(), socket)));
+        }
+        for (greeting, socket) in flows.iter().rev().chain(&flows) {
+            assert_eq!(request_banner(socket).unwrap(), *greeting);
+        }
+    };
+    let first = &pair.balancers[0].client;
+    add_and_check_flows();
+    first.request("PUT", "/v1/drain", r#"{"drained": true}"#).unwrap();
+    pair.wait_for_holder(Some(1));
+    add_and_check_flows();
+    if mode != Mode::Direct {
+        assert_ne!(first.request("GET", "/v1/drain", "").unwrap()["connections"], 0);
+    }
+    first.run("activate");
+    pair.wait_for_holder(Some(0));
+    add_and_check_flows();
+}
+
+#[test]
+fn connections_to_containers_outlast_a_drain_on_a_named_bridge() {
+    let (testbed, lan) = lan();
+    let mut containers = Vec::new();
+    let balancers = [("lb-a", 2), ("lb-b", 3)].map(|(name, gateway)| {
+        let container = testbed.add_namespace(&format!("web-{gateway}"));
+        let addresses @ [v4, v6] = Site::Lan.addresses(30 + gateway);
+        let tables = format!(
+            "{}[[port]]\nname = 'web'\nnetwork = 'lan'\nkind = 'veth'\nnetns = '{}'\n\
+             address = ['{v4}', '{v6}']\n{}",
+            balanced_lan::network_toml(gateway, "bridge = 'brnet'"),
+            container.netns_name(),
+            service(addresses.to_vec(), HOSTS),
+        );
+        let host = lan.add_host(testbed.lab(), name, None).unwrap();
+        let balancer = Balancer::start(&testbed, host, &tables);
+        balancer.host.exec("ip link set eth0 master brnet");
+        serve_machine(&container, gateway.into(), &addresses);
+        containers.push(container);
+        balancer
+    });
+    let pair = Pair { balancers, lan, testbed };
+    pair.wait_for_holder(Some(0));
+    let mut streams = open_streams(&pair.lan.far, 4);
+    pair.balancers[0].client.request("PUT", "/v1/drain", r#"{"drained": true}"#).unwrap();
+    pair.wait_for_holder(Some(1));
+    assert_eq!(tcp_banner(&pair.lan.far, (vips()[0], TCP_PORT)).0, 3);
+    assert_connected(&mut streams);
+}
+
 #[test]
 fn a_handover_outlasts_upgrades_and_passes_icmp_errors() {
     let mut pair = Pair::with_mode(Mode::Masquerade, HOSTS);
