@@ -68,6 +68,23 @@ fn a_static_peer_reports_the_health_of_its_backends_until_it_dies() {
 }
 
 #[test]
+fn a_drained_static_peer_keeps_its_connections_and_gets_no_new_ones() {
+    let mut testbed = Testbed::start(overlay_hosts(&[2, 2]));
+    let service = service(&testbed, "site", "ports = [80]");
+    (0..2).for_each(|host| testbed.reconfigure(host, |text| text + &service));
+    [NEAR, FAR]
+        .into_iter()
+        .for_each(|container| serve(testbed.container(container), 80, container));
+    wait_for_backends(&testbed, 80, &[NEAR, FAR]);
+    let mut streams = [0; 2].map(|_| open(testbed.container(CLIENT), (VIP, 80)));
+    testbed.on(1).run("drain");
+    wait_for_backends(&testbed, 80, &[NEAR]);
+    streams.iter_mut().for_each(round_trip);
+    testbed.on(1).run("activate");
+    wait_for_backends(&testbed, 80, &[NEAR, FAR]);
+}
+
+#[test]
 fn services_of_two_members_share_a_vip_and_the_results_of_each_port() {
     let mut testbed = Testbed::start(overlay_hosts(&[2, 2]));
     testbed.reconfigure_all(without_peers);

@@ -42,6 +42,7 @@ pub(crate) struct ClusterState {
     /// The floating addresses that this host holds, each with the network of one of its services.
     pub(super) held_addresses: BTreeMap<IpAddr, String>,
     is_drained: bool,
+    drained_static_peers: BTreeSet<String>,
     pub(super) releases: PendingReleases,
     pub(super) vacated: VacatedAddresses,
     pub(super) warnings: WarnOnce,
@@ -91,6 +92,7 @@ impl ClusterState {
             published: None,
             held_addresses: BTreeMap::new(),
             is_drained: false,
+            drained_static_peers: BTreeSet::new(),
             releases: PendingReleases::default(),
             vacated: VacatedAddresses::default(),
             warnings: WarnOnce::default(),
@@ -127,7 +129,16 @@ impl ClusterState {
         values
     }
 
-    pub(crate) fn set_drained(&mut self, local: &mut LocalState, is_drained: bool) {
+    pub(crate) fn set_drained(
+        &mut self,
+        local: &mut LocalState,
+        is_drained: bool,
+        static_peers: &BTreeSet<String>,
+    ) {
+        if self.drained_static_peers != *static_peers {
+            self.drained_static_peers.clone_from(static_peers);
+            self.avoid_unreachable(local, Instant::now());
+        }
         if std::mem::replace(&mut self.is_drained, is_drained) != is_drained {
             tracing::info!("this host is {}", if is_drained { "drained" } else { "in service" });
             self.avoid_unreachable(local, Instant::now());
@@ -142,8 +153,10 @@ impl ClusterState {
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
         // If a peer appears in both lists, the later entry wins: its liveness takes precedence over
         // its tunnel's state.
-        let own = self.is_drained.then(|| (Avoidance::OWN_HOST.to_owned(), Avoidance::IfPossible));
-        let peers = self.tunnels.peers_to_avoid().chain(peers).chain(own).collect();
+        let own = self.is_drained.then(|| Avoidance::OWN_HOST.to_owned());
+        let drained = self.drained_static_peers.iter().cloned().chain(own);
+        let drained = drained.map(|name| (name, Avoidance::IfPossible));
+        let peers = self.tunnels.peers_to_avoid().chain(peers).chain(drained).collect();
         let Some(plan) = local.switch.inventory.plan_avoidance(peers) else { return };
         let result = local.switch.execute_plan(plan);
         if let Err(error) = local.exit_on_error(result) {

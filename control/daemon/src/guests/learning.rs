@@ -121,7 +121,7 @@ impl Daemon {
     }
 
     /// The network whose host stack has this port.
-    pub(super) fn network_at(&self, host: PortId) -> Option<Arc<Network>> {
+    pub(crate) fn network_at(&self, host: PortId) -> Option<Arc<Network>> {
         self.local.model().networks.values().find(|network| network.host == host).cloned()
     }
 

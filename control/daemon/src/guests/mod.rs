@@ -99,6 +99,9 @@ impl Daemon {
                 Message::Notice(Notice::Failover(notice)) => {
                     self.on_failover_notice(&event, notice)?
                 }
+                &Message::Notice(Notice::Drain { is_drained, asks }) => {
+                    self.on_drain_notice(&event, is_drained, asks);
+                }
                 Message::Notice(notice) => _ = self.on_notice(&event, notice),
                 Message::Discovery(message) if event.subject != event.from => {
                     if let Some(network) = self.network_at(event.subject) {

@@ -76,6 +76,13 @@ pub enum Notice {
     HealthQuery(Vec<u64>),
     /// Whether each item of a query is up, or `None` if the sending host does not check it.
     HealthReply(Vec<(u64, Option<bool>)>),
+    /// Whether the sending host is drained, for a static peer.
+    Drain {
+        /// Whether it is.
+        is_drained: bool,
+        /// Whether it takes the receiver for drained. A receiver in service then answers.
+        asks: bool,
+    },
     /// The sending host's claim for VIPs that move together.
     Failover(FailoverNotice),
 }

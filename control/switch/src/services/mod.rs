@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use config::service::BackendTarget;
+use dataplane::ids::{PortId, SegmentId};
 use model::BackendStatus;
 use model::objects::Service;
 use protocols::guest::Event;
@@ -180,6 +181,11 @@ impl Switch {
     pub fn set_remote_failures(&mut self, failures: RemoteFailures) -> Result<(), SwitchError> {
         self.services.cluster_failures = failures;
         self.apply_remote_failures()
+    }
+
+    /// Sends a notice through the tunnel to a peer in one network, unless the keys are missing.
+    pub fn send_to_peer(&mut self, peer: (SegmentId, PortId), notice: &Notice) {
+        self.split().1.send_to_peer(peer, notice);
     }
 
     /// Handles a static peer's query for the results of health checks, or its reply.
