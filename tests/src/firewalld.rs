@@ -64,7 +64,8 @@ impl Firewalld {
         Some(self.try_run(&format!("--get-zone-of-interface={device}")).ok()?.trim().to_owned())
     }
 
-    fn try_run(&self, arguments: &str) -> Result<String, String> {
+    /// Like [`Self::run`], but returns the output or the error.
+    pub fn try_run(&self, arguments: &str) -> Result<String, String> {
         let mut command = Command::new("firewall-cmd");
         result_of(command.args(arguments.split(' ')).env(DBUS_ENV_VAR, &self.bus_address))
     }

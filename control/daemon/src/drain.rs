@@ -88,7 +88,8 @@ impl Daemon {
     /// Offers this host's addresses to the other hosts before a stop. It fails when a worker is gone
     /// or stuck.
     pub fn begin_stop(&mut self) -> Result<(), switch::SwitchError> {
-        self.drain.is_stopping = true;
+        (self.drain.is_stopping, self.drain.next_notices) = (true, Instant::now());
+        self.follow_drain();
         self.maintain_floating();
         self.maintain_lans()
     }
@@ -118,10 +119,10 @@ impl Daemon {
         let is_drained = self.is_drained();
         self.drain.drained_peers.retain(|name| self.local.model().peers.contains_key(name));
         self.cluster.state.set_drained(&mut self.local, is_drained, &self.drain.drained_peers);
-        let has_news = is_drained || !self.drain.drained_peers.is_empty();
+        let has_news = self.is_leaving() || !self.drain.drained_peers.is_empty();
         if has_news && Instant::now() >= self.drain.next_notices {
             self.drain.next_notices = Instant::now() + NOTICE_INTERVAL;
-            self.send_drain_notices(is_drained);
+            self.send_drain_notices(self.is_leaving());
         }
     }
 
@@ -131,7 +132,7 @@ impl Daemon {
         let peer =
             peer.map(|peer| peer.spec.name.clone()).filter(|name| !self.cluster.owns_peer(name));
         let Some((peer, network)) = peer.zip(self.network_at(event.subject)) else { return };
-        if asks && !self.is_drained() {
+        if asks && !self.is_leaving() {
             let answer = Notice::Drain { is_drained: false, asks: false };
             self.local.switch.send_to_peer((network.id, event.from), &answer);
         }

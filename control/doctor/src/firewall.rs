@@ -8,11 +8,13 @@ use hostnet::firewall::{self, Blocker, Forwarding, Outcome, Report, Traffic, Ver
 use ipnet::IpNet;
 use rustix::thread::{CapabilitySet, capabilities};
 
+use crate::setup::ListedSubnet;
 use crate::{Check, Daemon, Port, Purpose, Setup};
 
 /// The maximum number of peer addresses against which the firewall's input chains are evaluated.
 /// Path probes still cover all peers.
 const MAX_EVALUATED_PEERS: usize = 16;
+const MAX_EVALUATED_SUBNETS: usize = 32;
 
 pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let rules_check = Check::new("firewall", "rules");
@@ -65,6 +67,8 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
             checks.push(Check::new("firewall", format!("gateway {subnet}")).ok(detail));
         }
     }
+    let listed = setup.listed_subnets.iter().filter(|_| daemon.is_running());
+    checks.extend(listed.take(MAX_EVALUATED_SUBNETS).filter_map(|it| check_site(&report, it)));
     checks.extend(setup.ports.iter().filter_map(|port| check_inbound(&report, setup, port)));
     let has_ipv6 = has_global_ipv6(&outside);
     for port in &setup.ports {
@@ -148,6 +152,20 @@ fn check_forwarding(report: &Report, entries: &[Forwarding], will_add_rules: boo
         Some((outcome, traffic)) => check_outcome(check, outcome, traffic, true, ok_detail),
         None => check.ok(ok_detail),
     }
+}
+
+/// A site may block one direction on purpose, so only a block of both is a failure.
+fn check_site(report: &Report, listed: &ListedSubnet) -> Option<Check> {
+    let ListedSubnet { subnet, device, remote } = listed;
+    let [outbound, inbound] = report.through_link(device, *subnet, *remote)?;
+    let (outcome, traffic, is_failure) = match (&outbound, &inbound) {
+        (Outcome::Blocked(_), Outcome::Blocked(_)) => (&outbound, "to and from", true),
+        _ if severity(&outbound) >= severity(&inbound) => (&outbound, "to", false),
+        _ => (&inbound, "from", false),
+    };
+    let check = Check::new("firewall", format!("site {subnet}"));
+    let traffic = format!("connections {traffic} other sites");
+    Some(check_outcome(check, outcome, traffic, is_failure, "no IP filter chain blocks the link"))
 }
 
 fn check_inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {

@@ -50,6 +50,8 @@ pub struct Setup {
     pub networks: Vec<Network>,
     /// The peers, sorted by name.
     pub peers: Vec<Peer>,
+    /// The subnets that this site lists on its routed links.
+    pub listed_subnets: Vec<ListedSubnet>,
     /// The managers of `cluster.join`, unless this host is a member already.
     pub seeds: Vec<Seed>,
 }
@@ -92,6 +94,19 @@ pub struct Unrouted {
     pub reason: String,
     /// Whether it overlaps only another network of heddle, which may be intended.
     pub is_duplicate: bool,
+}
+
+/// A subnet whose traffic the host forwards to and from a routed link.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ListedSubnet {
+    /// The subnet.
+    #[schemars(with = "String")]
+    pub subnet: IpNet,
+    /// The name of the link's device.
+    pub device: String,
+    /// A subnet of another site.
+    #[schemars(with = "String")]
+    pub remote: IpNet,
 }
 
 /// A peer.
@@ -185,6 +200,7 @@ impl Setup {
             ports: ports::required_ports(config, model, vxlan_on_xdp, is_member),
             networks: networks.map(|network| to_network(network)).collect(),
             peers: peers_of(config, model),
+            listed_subnets: model.routed_links().iter().flat_map(listed_subnets).collect(),
             seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
         }
     }
@@ -314,6 +330,14 @@ pub fn plan_first_start(config: &Configuration) -> Result<Model, Vec<PlanError>>
         .next
         .objects()
         .clone())
+}
+
+fn listed_subnets(link: &model::RoutedLink) -> impl Iterator<Item = ListedSubnet> {
+    link.own_subnets().filter_map(|subnet| {
+        let mut routes = link.peers.iter().flat_map(model::LinkPeer::routes);
+        let (remote, _) = routes.find(|(_, hop)| hop.is_ipv4() == subnet.addr().is_ipv4())?;
+        Some(ListedSubnet { subnet, device: link.device().to_owned(), remote })
+    })
 }
 
 fn peers_of(config: &Configuration, model: &Model) -> Vec<Peer> {

@@ -65,6 +65,10 @@ pub struct SiteLink {
     pub device: String,
     /// Whether the version is IPv4.
     pub is_v4: bool,
+    /// The subnets that this site lists in that version, except a default route.
+    pub subnets: Vec<IpNet>,
+    /// Whether it lists the default route, so that the peers reach the internet through this host.
+    pub is_exit: bool,
 }
 
 /// A floating address. The kernel never has it, so that no local program answers there.

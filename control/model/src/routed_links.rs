@@ -1,10 +1,13 @@
 //! Routed links: overlays through whose port of kind `host` the kernel routes between sites.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::wire::ipv6;
 use ipnet::IpNet;
+use pipelines::tables::policy::{Site, Sites};
 
 use crate::objects::{Endpoint, Model, Network, Peer};
 
@@ -15,8 +18,10 @@ pub struct RoutedLink {
     pub network: Arc<Network>,
     /// The host's port.
     pub port: Arc<Endpoint>,
-    /// All peers of the network.
+    /// All peers of the network, in the order of its `peers`.
     pub peers: Vec<LinkPeer>,
+    /// The addresses that each peer may use and reach.
+    pub sites: Sites,
 }
 
 /// A peer in the network of a routed link.
@@ -28,6 +33,8 @@ pub struct LinkPeer {
     pub addresses: Vec<IpAddr>,
     /// The MAC address of its port, which follows from its link addresses.
     pub mac: MacAddr,
+    /// Whether another peer lists one of its subnets. The first one that is alive gets the packets.
+    pub has_alternative: bool,
 }
 
 impl RoutedLink {
@@ -41,6 +48,17 @@ impl RoutedLink {
         self.port.spec.device.name().unwrap_or_default()
     }
 
+    /// The subnets that the port lists, except a default route.
+    pub fn own_subnets(&self) -> impl Iterator<Item = IpNet> + Clone {
+        self.port.spec.subnets.iter().copied().filter(|subnet| subnet.prefix_len() > 0)
+    }
+
+    /// Whether the port lists the default route of an IP version, and so lets the peers out.
+    pub fn is_exit(&self, is_v4: bool) -> bool {
+        let mut subnets = self.port.spec.subnets.iter();
+        subnets.any(|subnet| subnet.prefix_len() == 0 && subnet.addr().is_ipv4() == is_v4)
+    }
+
     /// Whether the kernel has to forward packets of an IP version.
     pub fn forwards(&self, is_v4: bool) -> bool {
         let relayed =
@@ -51,20 +69,44 @@ impl RoutedLink {
 
     fn of(model: &Model, port: &Arc<Endpoint>) -> Option<Self> {
         let network = model.networks.get(&port.spec.network).filter(|it| it.vni.is_some())?;
+        let peers = || model.peers.values().filter(|peer| peer.segments.contains(&network.id));
+        let mut owner_counts = HashMap::<_, usize>::new();
+        for subnet in peers().flat_map(|peer| &peer.spec.subnets) {
+            *owner_counts.entry(subnet).or_default() += 1;
+        }
         let to_link_peer = |peer: &Arc<Peer>| {
             let all = || peer.spec.link_addresses.iter().copied();
             let is_on_link = |ip: &IpAddr| {
                 port.addresses.iter().any(|own| own.contains(ip) && own.addr() != *ip)
             };
-            let mac = network.spec.default_mac(all, &peer.spec.name);
-            LinkPeer { peer: Arc::clone(peer), addresses: all().filter(is_on_link).collect(), mac }
+            LinkPeer {
+                peer: Arc::clone(peer),
+                addresses: all().filter(is_on_link).collect(),
+                mac: network.spec.default_mac(all, &peer.spec.name),
+                has_alternative: peer.spec.subnets.iter().any(|subnet| owner_counts[subnet] > 1),
+            }
         };
-        let peers = model.peers.values().filter(|peer| peer.segments.contains(&network.id));
-        let peers = Vec::from_iter(peers.map(to_link_peer));
+        let mut peers = Vec::from_iter(peers().map(to_link_peer));
+        let places = HashMap::<_, _>::from_iter(network.spec.peers.iter().zip(0_usize..));
+        peers.sort_by_key(|it| places.get(&it.peer.spec.name).copied().unwrap_or(usize::MAX));
         let is_routed =
             !port.spec.subnets.is_empty() || peers.iter().any(|it| !it.addresses.is_empty());
-        is_routed.then(|| Self { network: Arc::clone(network), port: Arc::clone(port), peers })
+        let sites = is_routed.then(|| sites_of(network, port, &peers))?;
+        Some(Self { network: Arc::clone(network), port: Arc::clone(port), peers, sites })
     }
+}
+
+fn sites_of(network: &Network, port: &Endpoint, peers: &[LinkPeer]) -> Sites {
+    let link_local = |mac: MacAddr| IpNet::from(IpAddr::from(ipv6::link_local(mac)));
+    let of_peers = peers.iter().filter(|peer| !peer.addresses.is_empty()).flat_map(|peer| {
+        let prefixes = peer.routes().map(|(prefix, _)| prefix).chain([link_local(peer.mac)]);
+        prefixes.map(|prefix| (prefix, Site::Peer(peer.peer.id)))
+    });
+    let addresses = port.addresses.iter().map(|own| IpNet::from(own.addr()));
+    let own = port.spec.subnets.iter().copied().chain(addresses).chain([link_local(port.mac)]);
+    let prefixes = of_peers.chain(own.map(|prefix| (prefix, Site::Own)));
+    let prefixes = prefixes.map(|(prefix, site)| ((prefix.network(), prefix.prefix_len()), site));
+    Sites::new(network.id, network.spec.hub, prefixes)
 }
 
 impl LinkPeer {

@@ -32,7 +32,7 @@ pub(super) fn check(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step {
-    let is_peers = |address| sites.find(address) == Some(Site::Peer(from.id));
+    let is_peers = |address| sites.find(address).contains(&Site::Peer(from.id));
     let port =
         Key::of_word(from.segment, addresses.source).and_then(|it| tables.static_macs.find(it));
     let Some([source, destination]) =
@@ -67,11 +67,10 @@ pub(super) fn check(
     // The host does not route multicast.
     let is_reachable = is_arp
         || addresses.is_to_group() && std::net::IpAddr::from(destination).is_multicast()
-        || match sites.find(destination) {
-            Some(Site::Own) => true,
-            Some(Site::Peer(port)) => sites.is_hub && port != from.id,
-            None => false,
-        };
+        || sites.find(destination).iter().any(|site| match *site {
+            Site::Own => true,
+            Site::Peer(port) => sites.is_hub && port != from.id,
+        });
     if is_reachable { Continue(()) } else { drop(drops::UNLISTED_DESTINATION) }
 }
 

@@ -127,6 +127,14 @@ impl PeerConfig {
             fields.conflict("subnets", subnet, &expected);
         }
         let (address, other) = addresses?;
+        let mut default_routes = subnets.iter().filter(|subnet| subnet.prefix_len() == 0);
+        if let Some(subnet) = default_routes.next().filter(|_| address == PeerAddress::Any) {
+            fields.conflict(
+                "subnets",
+                subnet,
+                "a peer with an `address`, to which the tunnel has its own route",
+            );
+        }
         let peer = Self { name: name?, address, other, fingerprint, link_addresses, subnets };
         fields.values_are_valid().then_some(peer)
     }
@@ -169,18 +177,7 @@ impl fmt::Display for PeerAddress {
 
 /// Reads the subnets of a site on a routed link.
 pub(crate) fn read_site_subnets(fields: &mut Fields<'_>, key: Key<IpNet>) -> Vec<IpNet> {
-    let mut subnets = Vec::new();
-    for (path, subnet) in fields.list_with_paths(key) {
-        if subnet.prefix_len() == 0 {
-            fields.conflict_at(
-                path,
-                subnet,
-                "a site's subnet: a routed link carries no default route",
-            );
-        } else {
-            subnets.push(subnet);
-        }
-    }
+    let subnets = fields.list(key);
     fields.check_length("subnets", subnets.len(), MAX_SITE_SUBNETS, " subnets");
     subnets
 }

@@ -123,7 +123,12 @@ mod tests {
     fn a_link_and_a_shared_link_with_machines_are_not_trusted() {
         let subnets = vec!["10.0.9.0/24".parse().unwrap()];
         let access = Access { subnets, adds_rules: true, ..Access::empty("out".to_owned()) };
-        let site_links = vec![SiteLink { device: "sites".to_owned(), is_v4: true }];
+        let site_links = vec![SiteLink {
+            device: "sites".to_owned(),
+            is_v4: true,
+            subnets: Vec::new(),
+            is_exit: false,
+        }];
         let mut setup = HostSetup { site_links, ..HostSetup::default() };
         let zones = |setup: &HostSetup| ["out", "sites"].map(|name| access.zones(setup)[name]);
         assert_eq!(zones(&setup), [Zone::Trusted, Zone::Own]);

@@ -43,7 +43,8 @@ impl OwnZone {
         let zone = format!("--zone={NAME}");
         let current = query(&[&zone, "--list-all"])?;
         if let Some(state) = state.filter(|_| current.is_none() && !self.has_reloaded) {
-            self.create(state)?;
+            create_permanent(("zone", NAME), DEFINITION, state)?;
+            self.has_reloaded = true;
         }
         let current = parse_entries(&current.unwrap_or_default());
         let desired = parse_entries(&query(&["--list-all"])?.unwrap_or_default());
@@ -63,31 +64,38 @@ impl OwnZone {
         self.compared_tables = tables.iter().copied().cloned().collect();
         Ok(!outdated.is_empty() || !missing.is_empty())
     }
-
-    /// firewalld creates zones only in its permanent configuration, so this reloads it.
-    fn create(&mut self, state: &Path) -> Result<(), Error> {
-        let program = Program::find(PROGRAM)?;
-        let path = state.join(format!("{NAME}.xml"));
-        let file_error = |source| Error::Marker { path: path.clone(), source };
-        fs::write(&path, DEFINITION).map_err(file_error)?;
-        let option = format!("--new-zone-from-file={}", path.display());
-        let result = program.run(&["--permanent", &option]);
-        fs::remove_file(&path).map_err(file_error)?;
-        match result {
-            Err(error) if error.exit_code() == Some(EXIT_NAME_CONFLICT) => {}
-            result => _ = result?,
-        }
-        self.has_reloaded = true;
-        program.run(&["--reload"])?;
-        tracing::info!("firewall: firewalld zone {NAME} created, and firewalld reloaded");
-        Ok(())
-    }
 }
 
-/// The output of `firewall-cmd`; `None` if the zone in `arguments` does not exist.
+/// firewalld creates zones and policies only in its permanent configuration, so this reloads it.
+pub(super) fn create_permanent(
+    (kind, name): (&str, &str),
+    definition: &str,
+    state: &Path,
+) -> Result<(), Error> {
+    let program = Program::find(PROGRAM)?;
+    let path = state.join(format!("{name}.xml"));
+    let file_error = |source| Error::Marker { path: path.clone(), source };
+    fs::write(&path, definition).map_err(file_error)?;
+    let option = format!("--new-{kind}-from-file={}", path.display());
+    let result = program.run(&["--permanent", &option]);
+    fs::remove_file(&path).map_err(file_error)?;
+    match result {
+        Err(error) if error.exit_code() == Some(EXIT_NAME_CONFLICT) => {}
+        result => _ = result?,
+    }
+    program.run(&["--reload"])?;
+    tracing::info!("firewall: firewalld {kind} {name} created, and firewalld reloaded");
+    Ok(())
+}
+
+/// The output of `firewall-cmd`; `None` if the zone or policy in `arguments` does not exist.
 pub(super) fn query(arguments: &[&str]) -> Result<Option<String>, ProgramError> {
     match Program::find(PROGRAM)?.run(arguments) {
-        Err(error) if error.exit_code() == Some(EXIT_INVALID_ZONE) => Ok(None),
+        Err(error)
+            if matches!(error.exit_code(), Some(EXIT_INVALID_ZONE | EXIT_INVALID_POLICY)) =>
+        {
+            Ok(None)
+        }
         result => result.map(Some),
     }
 }
@@ -98,15 +106,26 @@ pub(super) fn change(
     option: &str,
     values: impl IntoIterator<Item = impl Display>,
 ) -> Result<(), ProgramError> {
+    change_object(&format!("--zone={zone}"), option, values)
+}
+
+/// Like [`change`], for the zone or policy that the option `object` selects.
+pub(super) fn change_object(
+    object: &str,
+    option: &str,
+    values: impl IntoIterator<Item = impl Display>,
+) -> Result<(), ProgramError> {
     let options = Vec::from_iter(values.into_iter().map(|value| format!("{option}={value}")));
     if options.is_empty() {
         return Ok(());
     }
     let program = Program::find(PROGRAM)?;
-    let zone = format!("--zone={zone}");
-    let arguments = Vec::from_iter([&zone].into_iter().chain(&options).map(String::as_str));
+    let arguments = Vec::from_iter([object].into_iter().chain(options.iter().map(String::as_str)));
     program.run(&arguments)?;
-    tracing::info!(command = program.command_line(&arguments), "firewall: firewalld zone changed");
+    tracing::info!(
+        command = program.command_line(&arguments),
+        "firewall: firewalld's rules changed"
+    );
     Ok(())
 }
 
@@ -149,6 +168,7 @@ const DEFINITION: &str = r#"<?xml version="1.0" encoding="utf-8"?>
 /// Exit codes of `firewall-cmd`.
 const EXIT_NAME_CONFLICT: i32 = 26;
 const EXIT_INVALID_ZONE: i32 = 112;
+const EXIT_INVALID_POLICY: i32 = 140;
 
 #[cfg(test)]
 mod tests {

@@ -10,6 +10,7 @@ mod blocker;
 mod docker_isolation;
 mod evaluate;
 mod firewalld;
+mod firewalld_policy;
 mod firewalld_zone;
 mod iptables;
 mod names;

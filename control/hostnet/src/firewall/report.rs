@@ -133,6 +133,26 @@ impl Report {
         })
     }
 
+    /// The verdicts for a TCP connection from a machine of this site's `subnet` into a routed link, and
+    /// for one from the other site. `None` if the host does not forward to the subnet.
+    pub fn through_link(&self, link: &str, subnet: IpNet, remote: IpNet) -> Option<[Outcome; 2]> {
+        let own = (Device::towards(sample_address(&subnet))?, sample_address(&subnet));
+        let other = (Device::named(link), sample_address(&remote));
+        let evaluate = |[(input, source), (output, destination)]: [&(Device, IpAddr); 2]| {
+            self.ruleset.evaluate(&Packet {
+                version: Version::of(*source),
+                input: input.clone(),
+                output: Some(output.clone()),
+                source: Some(*source),
+                destination: Some(*destination),
+                source_port: Some(CLIENT_PORT),
+                destination_port: Some(SERVER_PORT),
+                ..Packet::from_device("")
+            })
+        };
+        (own.0 != other.0).then(|| [[&own, &other], [&other, &own]].map(evaluate))
+    }
+
     /// The verdict for a TCP connection from an endpoint in `subnet` to the host, at a port
     /// that has no rule of its own. With `is_allowed`, heddle's allow rules count as present.
     pub fn to_gateway(&self, device: &str, subnet: IpNet, is_allowed: bool) -> Outcome {
@@ -184,7 +204,10 @@ pub(super) fn sample_packets(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Tra
 }
 
 fn sample_address(subnet: &IpNet) -> IpAddr {
-    subnet.hosts().nth(2).unwrap_or(subnet.addr())
+    match subnet.prefix_len() {
+        0 => Version::of(subnet.addr()).internet_address(),
+        _ => subnet.hosts().nth(2).unwrap_or(subnet.addr()),
+    }
 }
 
 impl Packet {

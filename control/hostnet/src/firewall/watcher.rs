@@ -13,6 +13,7 @@ use netdev::netlink::nftables::Nftables;
 
 use super::access::Access;
 use super::docker_isolation;
+use super::firewalld_policy::SitePolicy;
 use super::firewalld_zone::OwnZone;
 use super::names::unusable_name;
 use super::ruleset::{Backend, Ruleset, Table};
@@ -155,7 +156,10 @@ fn replace_reconciler(
             Some(Reconciler { setup, ..old.with_access(new) })
         }
         (old, new) => {
-            old.inspect(|old| remove_rules(&old.access.device, state));
+            if let Some(old) = old {
+                let empty = Reconciler::new(Access::empty(old.access.device), state);
+                Reconciler { site_policy: old.site_policy, ..empty }.poll(Instant::now());
+            }
             new.map(|(access, setup)| Reconciler { setup, ..Reconciler::new(access, state) })
         }
     }
@@ -180,6 +184,7 @@ pub(super) struct Reconciler {
     /// When to verify or repeat the last rule edits, and the number of attempts so far.
     next_retry: Option<(Instant, u32)>,
     own_zone: OwnZone,
+    site_policy: SitePolicy,
     warnings: Warnings,
     /// The failures that have been logged since the last change.
     logged_errors: Vec<String>,
@@ -235,6 +240,11 @@ impl Reconciler {
         let zones = self.access.zones(&self.setup);
         let state_dir = self.state_dir.as_deref();
         results.push(firewalld::reconcile(&self.ruleset, &zones, &mut self.own_zone, state_dir));
+        let tables =
+            Vec::from_iter(self.ruleset.tables.iter().filter(|table| table.is_firewalld()));
+        let links = self.setup.site_links.iter().filter(|link| zones.contains_key(&link.device));
+        let subnets = links.flat_map(|link| link.subnets.iter().copied());
+        results.push(self.site_policy.reconcile(&tables, subnets, state_dir));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
             self.log_failure("cannot update the allow rules", &error);

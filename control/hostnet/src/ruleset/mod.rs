@@ -5,6 +5,7 @@ mod floating;
 mod guard;
 mod marks;
 mod published;
+mod sites;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -117,6 +118,7 @@ pub(crate) fn nat_table(setup: &HostSetup) -> TableWithSets {
     let accept_inbound = unless_from_this_host(setup, to_network);
     // Put the rules for the most frequent connections first.
     postrouting.splice(..0, [accept_inbound].into_iter().chain(egress_rules(setup, &snat_sets)));
+    postrouting.splice(..0, sites::snat_exemptions(setup));
     postrouting.splice(..0, marks::client_snat(setup, &mut sets));
     postrouting.splice(..0, published::identified_client_rules(setup));
     postrouting.extend(shared_link_snat(setup));
@@ -200,6 +202,7 @@ fn forward_rules(setup: &HostSetup, sets: &mut Sets) -> Vec<Rule> {
         Rule::new([invalid_state()], Action::Drop).if_in(Key::Source(*is_v4), set)
     };
     rules.extend(sets.add_snat_subnets(setup).iter().map(drop_invalid));
+    rules.extend(sites::forward_rules(setup));
     for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
         let open_modes = [
             (GatewayMode::NatUnprotected, None),
@@ -324,6 +327,9 @@ fn egress_rules(setup: &HostSetup, snat_sets: &[(bool, String)]) -> Vec<Rule> {
             masq_rule(None).if_in(Key::Input, DEVICE_SET).if_in(Key::Source(*is_v4), set)
         };
         rules.extend(snat_sets.iter().map(for_subnets).chain([masq_rule(Some(input()))]));
+        rules.extend(sites::exits(setup).map(|link| {
+            masq_rule(Some(Match::Input(link.device.clone()))).unless(Match::IsIpv4(!link.is_v4))
+        }));
     };
     for protocol in [TCP, UDP] {
         let xdp_ports = setup.bypassed.iter().filter(|(number, _)| *number == protocol);

@@ -76,7 +76,7 @@ pub enum Notice {
     HealthQuery(Vec<u64>),
     /// Whether each item of a query is up, or `None` if the sending host does not check it.
     HealthReply(Vec<(u64, Option<bool>)>),
-    /// Whether the sending host is drained, for a static peer.
+    /// Whether the sending host is drained or stopping, for a static peer.
     Drain {
         /// Whether it is.
         is_drained: bool,

@@ -70,9 +70,12 @@ pub(super) fn from_model(
     };
     for link in model.routed_links() {
         let versions = [true, false].into_iter().filter(|is_v4| link.forwards(*is_v4));
-        setup
-            .site_links
-            .extend(versions.map(|is_v4| SiteLink { device: link.device().to_owned(), is_v4 }));
+        setup.site_links.extend(versions.map(|is_v4| SiteLink {
+            device: link.device().to_owned(),
+            is_v4,
+            subnets: link.own_subnets().filter(|it| it.addr().is_ipv4() == is_v4).collect(),
+            is_exit: link.is_exit(is_v4),
+        }));
     }
     Some(setup)
 }

@@ -107,12 +107,15 @@ impl Hubs {
         Ok(())
     }
 
-    /// The peers that are hubs of a network that has several.
+    /// The peers that are hubs of a bridged network that has several.
     pub(super) fn conflicts<'a>(
         &'a self,
         model: &'a Model,
     ) -> impl Iterator<Item = (SegmentId, PortId)> {
-        self.others.iter().copied().filter(|(segment, _)| {
+        let is_bridged = |(segment, _): &(SegmentId, _)| {
+            model.routed_links().iter().all(|link| link.segment() != *segment)
+        };
+        self.others.iter().copied().filter(is_bridged).filter(|(segment, _)| {
             network_of(model, *segment).is_some_and(|network| network.spec.hub)
                 || self.others.iter().filter(|other| other.0 == *segment).count() > 1
         })

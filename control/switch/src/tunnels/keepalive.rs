@@ -3,10 +3,10 @@
 //!
 //! A path with NAT gets one at the interval of `host.keepalive`; if that is long, only one of the
 //! two hosts sends them. Any path gets them while this host sends and receives nothing, or the peer
-//! does. Time is counted in rounds, so that a stalled control thread
-//! reports no fault.
+//! does. A peer that another one can replace gets one in each round with traffic. Time is counted in
+//! rounds, so that a stalled control thread reports no fault.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dataplane::ids::PortId;
 use dataplane::pipeline::Egress;
@@ -62,6 +62,12 @@ pub(crate) type Keepalives = BTreeMap<PortId, Schedule>;
 pub(crate) struct Schedule {
     /// The packets sent and received by the last round.
     counts: [u64; 2],
+    /// The keepalives and replies that this host has sent since then.
+    own_packets: u64,
+    /// Whether nothing has arrived in the round before it.
+    is_silent: bool,
+    /// Whether another peer can take the tunnel's packets.
+    has_alternative: bool,
     /// The rounds since this host began to send without receiving.
     one_way_rounds: u32,
     /// The rounds since the last reply.
@@ -85,6 +91,8 @@ impl Tunnels {
         let paths = context.paths.negotiated_paths().clone();
         self.keepalives.retain(|port, _| paths.contains_key(port));
         let mut silent_peers = Vec::new();
+        let replaceable = super::sites::with_alternatives(context.model());
+        let replaceable = BTreeSet::from_iter(replaceable.map(|peer| peer.id));
         for (port, path) in paths {
             self.follow_peer(port, context)?;
             let sas = context.paths.negotiated_sas(port).filter(|sas| sas.sealing.is_some());
@@ -96,6 +104,7 @@ impl Tunnels {
             let rounds = u32::try_from(self.keepalive_interval.as_secs()).unwrap_or(u32::MAX);
             let interval = rounds.max(NAT_INTERVAL);
             let schedule = self.keepalives.entry(port).or_default();
+            schedule.has_alternative = replaceable.contains(&port);
             let old_fault = schedule.fault();
             let is_due = schedule.tick(sas.packet_counts(), has_nat, interval);
             if schedule.needs_keys(has_nat) {
@@ -108,6 +117,7 @@ impl Tunnels {
                 self.send_notice(port, &Notice::Keepalive, context);
             }
         }
+        self.sites.choose_peers(1, &self.keepalives, context);
         Ok(silent_peers)
     }
 
@@ -183,7 +193,9 @@ impl Schedule {
     /// Begins a round with the SAs' packets sent and received. Returns whether a keepalive is due.
     fn tick(&mut self, counts: [u64; 2], has_nat: bool, interval: u32) -> bool {
         let [old_sent, old_received] = std::mem::replace(&mut self.counts, counts);
-        if counts[1] != old_received {
+        let has_traffic = counts[0].wrapping_sub(old_sent) > self.own_packets;
+        self.is_silent = counts[1] == old_received;
+        if !self.is_silent {
             self.one_way_rounds = 0;
         } else if counts[0] != old_sent || self.one_way_rounds > 0 {
             self.one_way_rounds = self.one_way_rounds.saturating_add(1);
@@ -200,15 +212,26 @@ impl Schedule {
         // Rare keepalives would find a restarted peer too late for the packets that are being sent.
         let reply_lifetime = if is_rare { ONE_WAY_ROUNDS } else { REPLY_LIFETIME };
         let needs_reply = self.unanswered_rounds > 0
+            || self.has_alternative && has_traffic
             || has_nat && is_reply_older(interval) && !is_follower
             || is_doubtful && is_reply_older(reply_lifetime);
         self.unanswered_rounds = self.unanswered_rounds.saturating_add(needs_reply.into());
         let rounds = self.unanswered_rounds;
         self.quiet_rounds += u64::from(has_nat && is_rare && rounds == 0);
-        needs_reply && (rounds <= MAX_FAST_RETRIES || rounds.is_multiple_of(SLOW_INTERVAL))
+        let is_due =
+            needs_reply && (rounds <= MAX_FAST_RETRIES || rounds.is_multiple_of(SLOW_INTERVAL));
+        self.own_packets = is_due.into();
+        is_due
+    }
+
+    /// Whether an alternative should get the packets: two keepalives are lost, or one while nothing
+    /// else has arrived either.
+    pub(super) const fn is_down(&self) -> bool {
+        self.unanswered_rounds > 2 || self.unanswered_rounds == 2 && self.is_silent
     }
 
     fn on_request(&mut self) {
+        self.own_packets += 1;
         self.is_request_repeated =
             self.request_age.replace(0).is_some_and(|age| age <= NAT_INTERVAL);
     }
@@ -288,6 +311,25 @@ mod tests {
         assert_eq!(simulate(false, "....bbbb....", "++++++++++++"), "............");
         assert_eq!(simulate(false, "ssssssssssssss", "++++++++++++++"), "..k.........k.");
         assert_eq!(simulate(false, ".k.k........", "++++++++++++"), ".k..........");
+    }
+
+    #[test]
+    fn a_peer_with_an_alternative_is_tested_while_it_has_traffic() {
+        let rounds_until_down = |receives: u64| {
+            let mut schedule = Schedule { has_alternative: true, ..Schedule::default() };
+            assert!(schedule.tick([67, 67], false, NAT_INTERVAL));
+            schedule.on_reply();
+            assert!(!schedule.tick([68, 68], false, NAT_INTERVAL), "only the keepalive was sent");
+            (1..9).find(|round| {
+                assert!(schedule.tick(
+                    [68 + 9 * round, 68 + receives * round],
+                    false,
+                    NAT_INTERVAL
+                ));
+                schedule.is_down()
+            })
+        };
+        assert_eq!([0, 9].map(rounds_until_down), [Some(2), Some(3)]);
     }
 
     #[test]

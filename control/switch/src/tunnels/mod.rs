@@ -189,6 +189,7 @@ impl Part for Tunnels {
                 self.update_underlay(context)?;
                 self.update_routed_links(context)?;
                 self.sites.follow(affects_ports(changes), context);
+                self.sites.choose_peers(0, &self.keepalives, context);
                 self.hubs.follow(context)?;
             }
             _ => {}

@@ -60,6 +60,8 @@ pub(super) struct Internet {
     pub(super) sites: Vec<Site>,
     pub(super) core: Container,
     pub(super) is_routed: bool,
+    /// A site that is a hub of the same offices as the server.
+    second_hub: Option<usize>,
     testbed: Testbed<()>,
 }
 
@@ -76,7 +78,7 @@ impl Internet {
         let core = testbed.add_namespace("core");
         core.sh(FORWARDING);
         core.nft(CLEARTEXT_RULES);
-        let mut internet = Self { sites: Vec::new(), core, is_routed, testbed };
+        let mut internet = Self { sites: Vec::new(), core, is_routed, second_hub: None, testbed };
         lines.iter().for_each(|line| internet.add_site(*line));
         internet.core.sh("ip route add 203.0.113.9 via 198.18.1.2");
         internet.sites[SERVER].router.sh("ip route add 203.0.113.9 via 10.1.0.2");
@@ -199,13 +201,23 @@ impl Internet {
         self.core.drop_packets("forward", "meta l4proto { icmp, icmpv6 }");
     }
 
-    /// The file of a star with the server as its hub.
-    pub(super) fn star_config(&self, site: usize) -> String {
-        let peers = if site == SERVER { Vec::from_iter(1..self.sites.len()) } else { vec![SERVER] };
-        self.config(site, &peers, site == SERVER)
+    /// Adds a public site that the star's offices list after the server. Returns its number.
+    pub(super) fn add_second_hub(&mut self) -> usize {
+        self.add_site(Line::PUBLIC);
+        *self.second_hub.insert(self.sites.len() - 1)
     }
 
-    /// Only an office's entry for the server has an address.
+    fn is_hub(&self, site: usize) -> bool {
+        site == SERVER || self.second_hub == Some(site)
+    }
+
+    /// The file of a star with the server as its hub.
+    pub(super) fn star_config(&self, site: usize) -> String {
+        let peers = (0..self.sites.len()).filter(|peer| self.is_hub(*peer) != self.is_hub(site));
+        self.config(site, &Vec::from_iter(peers), self.is_hub(site))
+    }
+
+    /// Only an office's entry for a hub has an address.
     pub(super) fn config(&self, site: usize, peers: &[usize], is_hub: bool) -> String {
         let n = site + 1;
         let mut text = "[underlay]\n".to_owned();
@@ -217,12 +229,14 @@ impl Internet {
                     "address = \"{}\"\n",
                     SERVER_ADDRESSES[self.sites[site].line.server_address]
                 );
+            } else if self.is_hub(peer) {
+                text += &format!("address = \"10.{p}.0.2\"\n");
             }
             if self.is_routed {
                 text += &format!("link_address = [\"10.99.0.{p}\", \"fd99::{p}\"]\n");
-                text += &match peer {
-                    SERVER => "subnets = [\"192.168.0.0/16\", \"fd00::/16\", \"10.99.0.0/24\", \"fd99::/64\"]\n".to_owned(),
-                    _ => format!("subnets = [\"192.168.{p}.0/24\", \"fd00:{p}::/64\"]\n"),
+                text += &match self.is_hub(peer) {
+                    true => "subnets = [\"192.168.0.0/16\", \"fd00::/16\", \"10.99.0.0/24\", \"fd99::/64\"]\n".to_owned(),
+                    false => format!("subnets = [\"192.168.{p}.0/24\", \"fd00:{p}::/64\"]\n"),
                 };
             }
         }
@@ -243,11 +257,14 @@ impl Internet {
 
     /// Starts a site's heddle, after it has killed a running one.
     pub(super) fn start(&mut self, site: usize, tables: &str) {
+        self.start_program(site, &heddle(), tables);
+    }
+
+    pub(super) fn start_program(&mut self, site: usize, program: &Path, tables: &str) {
         let site = &mut self.sites[site];
         site.heddle = None;
         let file = site.host_keys.clone() + tables;
-        site.heddle =
-            Some(Switch::start(self.testbed.lab(), &site.host, &heddle(), &file).unwrap());
+        site.heddle = Some(Switch::start(self.testbed.lab(), &site.host, program, &file).unwrap());
     }
 
     pub(super) fn start_star(&mut self) {

@@ -33,7 +33,7 @@ pub(super) fn of_link(link: &RoutedLink) -> impl Iterator<Item = IpNet> {
 
 /// The subnets that the links' ports list as this site's.
 pub(super) fn own(model: &Model) -> impl Iterator<Item = IpNet> {
-    model.routed_links().iter().flat_map(|link| &link.port.spec.subnets).copied()
+    model.routed_links().iter().flat_map(RoutedLink::own_subnets)
 }
 
 /// The host's addresses, with their prefix lengths.

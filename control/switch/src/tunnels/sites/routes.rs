@@ -3,17 +3,19 @@
 //! Each subnet also has a route of type `unreachable` with the next metric. It outlasts the process
 //! and the link's device, so the subnet's packets never take the default route in clear.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use base::hash::fnv1a;
 use ipnet::IpNet;
-use model::RoutedLink;
 use model::objects::Model;
+use model::{LinkPeer, RoutedLink};
 use netdev::netlink::metric_route::MetricRoute;
 use netdev::netlink::{Error, Netlink};
 
 use super::filter::shared_link;
+use super::liveness::Liveness;
 use super::prefixes::{self, halves, without};
 use crate::adjacency::PeerPaths;
 
@@ -30,7 +32,7 @@ pub(super) fn metric_of(instance: &str) -> u32 {
 /// The destinations of the `unreachable` routes. `addresses` are the host's.
 pub(super) fn unreachable_prefixes(model: &Model, addresses: &[IpNet]) -> BTreeSet<IpNet> {
     let holes = behind_routers(model, addresses);
-    prefixes::remote(model).flat_map(|subnet| without(subnet, &holes)).collect()
+    prefixes::remote(model).flat_map(|subnet| parts_of(subnet, &holes)).collect()
 }
 
 /// The commands for `ip -batch` that add the `unreachable` routes.
@@ -43,7 +45,7 @@ pub(super) fn boot_commands(unreachable: &BTreeSet<IpNet>, metric: u32) -> Strin
 /// Adds the missing routes, and then removes all others that have this instance's metrics.
 pub(super) fn apply(
     netlink: &mut Netlink,
-    model: &Model,
+    (model, paths, liveness): (&Model, &PeerPaths, &Liveness),
     addresses: &[IpNet],
     unreachable: &BTreeSet<IpNet>,
     metric: u32,
@@ -59,16 +61,24 @@ pub(super) fn apply(
         let Some(device) = netlink.link(link.device())?.filter(|device| device.up) else {
             continue;
         };
-        let mut routes = Vec::from_iter(link.peers.iter().flat_map(|peer| peer.routes()));
+        // A later route replaces an earlier one.
+        let peers = liveness.by_preference(link).into_iter().rev();
+        let mut routes = Vec::from_iter(peers.flat_map(LinkPeer::routes));
         routes.sort_by_key(|(subnet, _)| subnet.prefix_len());
         for (subnet, hop) in routes {
-            let parts = without(subnet, &holes).into_iter();
+            let parts = parts_of(subnet, &holes).into_iter();
             for part in parts.flat_map(|part| over_connected_route(link, part)) {
                 let source = source_for(link, part, addresses);
                 let route = MetricRoute::via(prefix(part), metric, (hop, device.index), source);
                 desired.insert((metric, part), route);
             }
         }
+    }
+    for (peer, hop) in tunnel_routes(netlink, model, paths)? {
+        desired.insert(
+            (metric, peer.into()),
+            MetricRoute::via(prefix(peer.into()), metric, hop, None),
+        );
     }
     let mut result = Ok(());
     for route in desired.values().rev().filter(|route| !present.contains(route)) {
@@ -88,10 +98,45 @@ pub(super) fn apply(
     result
 }
 
-/// This site's subnets in which the host has no address. A peer's summary would take these from
-/// the default route.
+/// The destinations of a subnet's routes. A default route becomes two halves, which take precedence
+/// over the host's own.
+fn parts_of(subnet: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
+    let parts = without(subnet, holes);
+    if subnet.prefix_len() == 0 && parts == [subnet] { halves(subnet).collect() } else { parts }
+}
+
+/// The addresses of the peers that a link's default route would take from the host's own, each with
+/// the next hop and the device of the host's.
+fn tunnel_routes(
+    netlink: &mut Netlink,
+    model: &Model,
+    paths: &PeerPaths,
+) -> Result<BTreeMap<IpAddr, (IpAddr, u32)>, Error> {
+    let defaults = Vec::from_iter(prefixes::remote(model).filter(|it| it.prefix_len() == 0));
+    if defaults.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let links = model.routed_links().iter().filter_map(|link| netlink.index_of(link.device()));
+    let own_devices = Vec::from_iter(links.chain(netlink.index_of("lo")));
+    let routes = netlink.main_routes()?.into_iter().filter_map(|(route, gateway)| {
+        let device = route.device.filter(|index| !own_devices.contains(index))?;
+        Some((IpNet::new(route.prefix.0, route.prefix.1).ok()?, gateway, device))
+    });
+    let routes = Vec::from_iter(routes);
+    let next_hop = |peer: IpAddr| {
+        // The kernel lists the routes of one prefix in the order of their metrics.
+        let matches = routes.iter().filter(|(to, ..)| to.contains(&peer) && *to != peer.into());
+        let (to, gateway, device) = matches.min_by_key(|(to, ..)| Reverse(to.prefix_len()))?;
+        defaults.contains(to).then_some((peer, (gateway.unwrap_or(peer), *device)))
+    };
+    let peers = model.peers.values().flat_map(|peer| peer.addresses().chain(paths.address(peer)));
+    Ok(peers.filter(|peer| !peer.is_unspecified()).filter_map(next_hop).collect())
+}
+
+/// This site's subnets that no connected route covers. A peer's summary would take these from the
+/// default route.
 fn behind_routers(model: &Model, addresses: &[IpNet]) -> Vec<IpNet> {
-    let is_behind_router = |own: &IpNet| !addresses.iter().any(|ip| own.contains(&ip.addr()));
+    let is_behind_router = |own: &IpNet| !addresses.iter().any(|connected| connected.contains(own));
     prefixes::own(model).filter(is_behind_router).collect()
 }
 
@@ -99,12 +144,8 @@ fn behind_routers(model: &Model, addresses: &[IpNet]) -> Vec<IpNet> {
 /// and inside the link's subnet, the kernel takes the link address.
 fn source_for(link: &RoutedLink, subnet: IpNet, addresses: &[IpNet]) -> Option<IpAddr> {
     let is_on_link = link.port.addresses.iter().any(|own| own.contains(&subnet));
-    let own = link
-        .port
-        .spec
-        .subnets
-        .iter()
-        .filter(|own| !is_on_link && own.addr().is_ipv4() == subnet.addr().is_ipv4());
+    let own = link.own_subnets();
+    let own = own.filter(|own| !is_on_link && own.addr().is_ipv4() == subnet.addr().is_ipv4());
     own.flat_map(|own| addresses.iter().map(IpNet::addr).find(|address| own.contains(address)))
         .next()
 }
@@ -138,8 +179,8 @@ pub(crate) fn other_routes(
     let peers = BTreeSet::from_iter(peers.map(IpNet::from));
     let diverts = |to: &IpNet| {
         let is_inside = subnets.iter().any(|subnet| subnet.contains(to));
-        subnets.contains(&to)
-            || is_inside && !peers.contains(to) && prefixes::overlap(&guarded, *to)
+        let is_guarded = is_inside && !peers.contains(to) && prefixes::overlap(&guarded, *to);
+        to.prefix_len() > 0 && (subnets.contains(&to) || is_guarded)
     };
     let links = model.routed_links().iter().map(RoutedLink::device);
     let own_devices = links.chain(shared_link(model)).chain(["lo"]);
