@@ -122,9 +122,11 @@ fn parse_leading(
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
             if was_sealed || !from.encrypted =>
         {
+            let first = packets.first().filter(|_| was_sealed && decap::accepts_any_port(from));
+            let port = first.and_then(|packet| outer::destination_port(packet.data()));
+            let port = port.unwrap_or(underlay.port);
             // A separate loop is compiled for each IP version, so that the header offsets are
             // constants.
-            let port = underlay.port;
             match underlay.address {
                 IpAddr::V4(local) => parse(state, from, filter, packets, frames, move |packet| {
                     inner_frame(local.into(), port, mark, packet)

@@ -263,7 +263,7 @@ fn passes_restrictions(tables: &Tables, segment: SegmentId, port: PortId, packet
         && lan::passes_flood_copy(from.features, to.features, packet)
         && (!to.isolation.is_host_port() && !from.isolation.is_host_port()
             || host_port::passes_flood_copy(tables, port, packet));
-    passes || hub::floods_to(tables, segment, port, packet)
+    passes || hub::floods_to(tables, segment, port, packet) && !to.features.has(lan::NO_FLOODS)
 }
 
 /// The packed result of an FDB lookup: the port in the upper 16 bits, and in the lower 16 the

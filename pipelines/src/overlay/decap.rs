@@ -1,9 +1,10 @@
 //! VXLAN decapsulation: checks and strips the outer headers, propagates ECN, and verifies that the
 //! source belongs to the peer.
 
+use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::drops::NO_HOST_STACK;
+use dataplane::drops::{NO_HOST_STACK, Reason};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::{Checksum, Offload};
@@ -22,12 +23,12 @@ use crate::observe::trace::TraceEvent;
 use crate::packet::address::{Address, is_unspecified};
 use crate::packet::class::{self, ECN};
 use crate::packet::headers::layer3;
-use crate::packet::outer::Decap;
+use crate::packet::outer::{self, Decap};
 use crate::packet::parse::{self, MacAddresses};
 use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::tunnels::Underlay;
-use crate::tables::{Role, Tables};
+use crate::tables::{Features, Role, Tables};
 use crate::{bridge, drops, ipsec};
 
 /// Decapsulates a peer's frame, and checks that its source is one of the peer's endpoints. Drops
@@ -58,6 +59,12 @@ fn decap<T: Trace>(
     let port = underlay.port;
     let outer = match Decap::of(packet.data(), packet.offload, address, port) {
         Ok(outer) => outer,
+        Err(drops::NOT_TUNNELED) if was_encrypted && accepts_any_port(from) => {
+            match at_any_port(address, packet) {
+                Ok(outer) => outer,
+                Err(reason) => return drop(reason),
+            }
+        }
         // Decryption is skipped if there are no inbound SAs, so ESP packets arrive here.
         Err(drops::NOT_TUNNELED) if ipsec::is_esp(address, packet) => {
             return drop(drops::UNKNOWN_SPI);
@@ -89,6 +96,18 @@ fn decap<T: Trace>(
     let tunnel = from.id;
     state.trace::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
     Continue(())
+}
+
+/// Whether the UDP port of the peer's decrypted packets may differ from this host's.
+#[inline(always)]
+pub(crate) fn accepts_any_port(from: &Origin<'_>) -> bool {
+    from.port.features.has(Features::ANY_VXLAN_PORT)
+}
+
+#[inline(never)]
+fn at_any_port(address: IpAddr, packet: &Packet) -> Result<Decap, Reason> {
+    let port = outer::destination_port(packet.data()).ok_or(drops::NOT_TUNNELED)?;
+    Decap::of(packet.data(), packet.offload, address, port)
 }
 
 /// The underlay configuration for packets from `port`, and whether they were decrypted; `None` if

@@ -201,6 +201,16 @@ impl Decap {
     }
 }
 
+/// The outer UDP destination port of a frame that has the headers of a VXLAN packet.
+#[inline(always)]
+pub(crate) fn destination_port(frame: &[u8]) -> Option<u16> {
+    let (outer, _) = V4::ref_from_prefix(frame).ok()?;
+    if outer.ethernet.ethertype == ethernet::IPV4 {
+        return Some(outer.udp.destination_port.get());
+    }
+    Some(V6::ref_from_prefix(frame).ok()?.0.udp.destination_port.get())
+}
+
 /// The UDP datagram at `start`, if its length fits both the frame and the IP payload of
 /// `ip_payload_len` bytes.
 #[inline(always)]

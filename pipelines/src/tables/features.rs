@@ -68,8 +68,8 @@ flags! {
     LEARNS_ADDRESSES = 12,
     /// The endpoint's DHCP server may serve guests, so the control plane reads its replies to them.
     TRUSTED_DHCP = 13,
-    /// The port's link is down, so it gets no floods. A zero-copy driver would keep them in its
-    /// transmit ring, and send them when the link is back.
+    /// The port's link is down, or its peer has not connected, so it gets no floods. A zero-copy
+    /// driver would keep them in its transmit ring, and send them when the link is back.
     NO_CARRIER = 14,
     /// A priority tag is payload, as other VLAN tags are.
     KEEPS_PRIORITY_TAG = 15,
@@ -77,6 +77,8 @@ flags! {
     ANY_ADDRESS = 16,
     /// The port is the parent device of networks.
     PARENT = 17,
+    /// The peer's SAs carry only VXLAN, so any UDP port is accepted inside them.
+    ANY_VXLAN_PORT = 18,
 }
 
 flags! {

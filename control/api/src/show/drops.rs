@@ -69,7 +69,11 @@ impl View {
 /// The total drops for one reason, and the ports with the most.
 fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     // The host's kernel announces itself on every link, whether anything listens there or not.
-    let is_expected = |name| reason == dataplane::drops::NO_RECEIVER && super::is_internal(name);
+    let endpoints = &switch.inventory.objects().endpoints;
+    let is_hosts = |name: &str| {
+        super::is_internal(name) || endpoints.get(name).is_some_and(|port| port.spec.is_host())
+    };
+    let is_expected = |name| reason == dataplane::drops::NO_RECEIVER && is_hosts(name);
     let counts =
         switch.ports.iter().filter(|(_, port)| !is_expected(port.name())).map(|(_, port)| {
             let count = sum(&port.counters, |c| c.drops.of(reason).read());

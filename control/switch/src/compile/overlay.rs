@@ -101,6 +101,9 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     let hops = paths.macs(peer.id).into_iter().filter_map(outer_headers).collect();
     let message_limit = Some(super::snooping::message_limiter(networks.len()));
     let is_encrypted = networks.iter().any(|network| network.encrypted);
+    let lacks_keys = paths.outbound_sas(peer.id).is_none()
+        && is_encrypted
+        && networks.iter().all(|network| network.encrypted);
     let path_mtu = paths.mtu(peer.id);
     let is_tunnel_mode =
         paths.outbound_sas(peer.id).is_some_and(|sealing| sealing.iter().any(|sa| sa.tunnel));
@@ -127,8 +130,10 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         isolation: Isolation::PEER,
         features: Features::NONE
             .with(Features::LEARNING_PEER, is_member)
+            .with(Features::NO_CARRIER, destination.is_none() || lacks_keys)
+            .with(Features::ANY_VXLAN_PORT, paths.negotiated_sas(peer.id).is_some())
             .with(Features::SPOKE, paths.spokes.contains(&peer.id)),
-        policy: routed_links::peer_policy(model, peer.id),
+        policy: routed_links::peer_policy(model, peer),
         mac_limit: with_endpoints
             .map(|network| mac_limit(model, network))
             .fold(0, u32::saturating_add),
