@@ -49,6 +49,7 @@ mod response;
 mod route;
 pub mod secrets;
 pub mod show;
+pub mod sites;
 pub mod status;
 mod swarm;
 #[cfg(test)]

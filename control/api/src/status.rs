@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::doctor::daemon_setup;
 use crate::show::services::Listener;
+use crate::sites::{self, SiteStatus};
 use crate::{dhcp_checks, lan_checks, names, port_checks, show};
 
 /// The body of `/v1/status`.
@@ -39,6 +40,9 @@ pub struct Status {
     pub engines: Vec<String>,
     /// The networks.
     pub networks: Vec<show::networks::Network>,
+    /// The static peers with negotiated keys. Those that are up come last.
+    #[serde(default)]
+    pub sites: Vec<SiteStatus>,
     /// The LAN ports, and the other ports of kind `device` that have no `mac`, `address` or
     /// `netns`.
     #[serde(default)]
@@ -134,6 +138,7 @@ impl Status {
         }
         networks.sort_by(|a, b| a.name.cmp(&b.name));
         let (services, published) = services(daemon, &names);
+        let (sites, problems) = sites::report(daemon);
         let mut status = Self {
             host: daemon.host_name().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -146,13 +151,14 @@ impl Status {
             cluster: show::cluster::View::of(daemon),
             engines: engines(model),
             networks,
+            sites,
             cards: cards(model, &names),
             containers: containers(model, &names, published),
             services,
             floating: Vec::new(),
             failover: failover(daemon, &names),
             drained: daemon.is_drained(),
-            problems: Vec::new(),
+            problems,
         };
         for FloatingReport { address, services, holder, problem, .. } in daemon.floating_reports() {
             let check = Check::new("floating address", address.to_string());

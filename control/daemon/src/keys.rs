@@ -3,6 +3,7 @@
 
 mod busy_peers;
 mod previous_sas;
+mod replacement;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -11,7 +12,8 @@ use std::{iter, thread};
 
 use config::{Configuration, Direction, Fingerprint, PeerAddress, PeerConfig, Transport};
 use keys::{
-    Batch, Identity, KeyingConfig, KeyingSpec, Peer, PeerId, Reachability, Saved, Status, Thread,
+    Batch, Identity, KeyingConfig, KeyingSpec, LinkIdentity, Links, Peer, PeerId, Reachability,
+    Saved, Status, Thread,
 };
 use model::objects::Model;
 use switch::nat_traversal::NegotiatedPath;
@@ -31,6 +33,9 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(2);
 /// The key exchange thread and the peer set that it was last given.
 pub(crate) struct KeyExchange {
     pub(crate) fingerprint: Fingerprint,
+    link_identity: LinkIdentity,
+    /// Why the replacement of this host's key does not advance.
+    replacement_error: Option<String>,
     pub(crate) thread: Thread,
     /// The receiver of negotiated SAs; `None` once the event loop has taken it.
     pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
@@ -55,8 +60,12 @@ impl KeyExchange {
     ) -> Result<Self, Error> {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
+        let link_identity = LinkIdentity::load(state_dir, identity)?;
+        thread.set_link_identity(link_identity.clone());
         Ok(Self {
             fingerprint: identity.fingerprint(),
+            link_identity,
+            replacement_error: None,
             thread,
             sa_batches: Some(sa_batches),
             busy_peers: BusyPeers::load(state_dir),
@@ -177,11 +186,18 @@ impl KeyExchange {
             model.peers.values().map(|peer| (peer.id, reachability(&peer.spec))).collect();
         let mut spec = KeyingConfig::new(spec, |peer| by_port[&peer.id.port]);
         spec.answers_any_address = model.answers_any_address;
+        let sites = model.peers.values().filter(|peer| is_site(peer, switch));
+        spec.links = Links::new(model, sites.map(|peer| &**peer), self.link_identity.fingerprint());
         if spec != self.spec {
             self.thread.configure(spec.clone());
             self.spec = spec;
         }
     }
+}
+
+/// Whether a peer is static, and has a fingerprint.
+fn is_site(peer: &model::objects::Peer, switch: &Switch) -> bool {
+    peer.spec.fingerprint.is_some() && !switch.peer_paths().is_cluster_member(&peer.spec.name)
 }
 
 /// The peers to negotiate keys with, and the policy. Peers with static SAs are excluded.

@@ -55,26 +55,34 @@ impl Identity {
     /// one.
     /// A damaged or exposed file is never replaced, because peers have pinned its fingerprint.
     pub fn open(directory: &Path) -> Result<Self, Error> {
-        let path = directory.join(FILE_NAME);
+        if let Some(identity) = Self::load(directory, FILE_NAME)? {
+            return Ok(identity);
+        }
+        let _lock = lock(directory)?;
+        Self::load(directory, FILE_NAME)?.map_or_else(|| Self::create(directory, FILE_NAME), Ok)
+    }
+
+    /// The caller must hold the directory's [`lock`].
+    pub(crate) fn create(directory: &Path, name: &str) -> Result<Self, Error> {
+        let (path, pem) = (directory.join(name), generate_pem()?);
+        write_private(directory, name, &pem)
+            .map_err(|source| Error::File { path: path.clone(), source })?;
+        Self::from_pem(pem.as_bytes()).map_err(|detail| Error::Damaged { path, detail })
+    }
+
+    /// `None` if the file does not exist.
+    pub(crate) fn load(directory: &Path, name: &str) -> Result<Option<Self>, Error> {
+        let path = directory.join(name);
         let file_error = |source| Error::File { path: path.clone(), source };
-        match fs::metadata(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // The lock on the directory lasts until its descriptor is closed.
-                let lock = fs::File::open(directory).map_err(file_error)?;
-                lock.lock().map_err(file_error)?;
-                if !path.try_exists().map_err(file_error)? {
-                    write_private(directory, FILE_NAME, &generate_pem()?).map_err(file_error)?;
-                }
-            }
-            metadata => {
-                let mode = metadata.map_err(file_error)?.permissions().mode() & 0o777;
-                if mode & 0o077 != 0 {
-                    return Err(Error::Exposed { path, mode });
-                }
-            }
+        let mode = match fs::metadata(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            metadata => metadata.map_err(file_error)?.permissions().mode() & 0o777,
+        };
+        if mode & 0o077 != 0 {
+            return Err(Error::Exposed { path, mode });
         }
         let pem = Zeroizing::new(fs::read(&path).map_err(file_error)?);
-        Self::from_pem(&pem).map_err(|detail| Error::Damaged { path, detail })
+        Self::from_pem(&pem).map(Some).map_err(|detail| Error::Damaged { path, detail })
     }
 
     /// The fingerprint that peers pin for this host.
@@ -97,6 +105,12 @@ impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Identity({})", self.fingerprint)
     }
+}
+
+/// Excludes other writers of identities, until the result is dropped.
+pub(crate) fn lock(directory: &Path) -> Result<fs::File, Error> {
+    let file = fs::File::open(directory).and_then(|file| file.lock().map(|()| file));
+    file.map_err(|source| Error::File { path: directory.to_owned(), source })
 }
 
 /// The SHA-256 fingerprint of a certificate in DER.

@@ -1,6 +1,7 @@
 //! The key exchange state machine for all peers, without I/O. It schedules SA rekeying and
 //! allocates SPIs. The key exchange thread drives it.
 
+mod descriptions;
 mod epochs;
 mod peer_state;
 mod window;
@@ -16,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::message::Message;
 use super::secret::Secret;
 use super::{
-    Command, KeyExchangeError, KeyingConfig, PathEvent, Peer, PeerId, Reachability, Status, Usage,
+    Command, KeyExchangeError, KeyingConfig, Links, PathEvent, Peer, PeerId, Reachability, Status,
+    Usage,
 };
 use peer_state::PeerState;
 
@@ -109,6 +111,7 @@ struct Context {
     now: Duration,
     host: Host,
     policy: KeyPolicy,
+    links: Links,
     /// The SPIs of all negotiated inbound SAs.
     inbound_spis: HashSet<Spi>,
     /// The SPIs of other inbound SAs, such as static ones.
@@ -127,6 +130,7 @@ impl Keyring {
             now: Duration::ZERO,
             host,
             policy: KeyPolicy::default(),
+            links: Links::default(),
             inbound_spis: HashSet::new(),
             reserved_spis: HashSet::new(),
             address: None,
@@ -167,6 +171,10 @@ impl Keyring {
         let policy = spec.policy;
         let parameters_changed =
             (old_policy.cipher, old_policy.udp_encap) != (policy.cipher, policy.udp_encap);
+        self.cx.links = spec.links;
+        for (peer, _) in &spec.peers {
+            self.follow_announced_key(peer, now);
+        }
         let desired_peers: BTreeMap<PeerId, &Peer> =
             spec.peers.iter().map(|(p, _)| (p.id, p)).collect();
         let is_retained = |state: &PeerState| {
@@ -191,6 +199,33 @@ impl Keyring {
                 self.reschedule(id, parameters_changed, now);
             }
         }
+        for id in self.matching_peers(|state| state.has_news(&self.cx)) {
+            let start_at = self.reserve_handshake_time(now);
+            self.update_peer(id, now, |state, _| state.rekey_soon(start_at));
+        }
+    }
+
+    /// Records the fingerprint of this host that a peer has accepted on a connection. Call it
+    /// before the `event` that shows this is handled.
+    pub(crate) fn set_accepted(&mut self, conn: ConnectionId, event: &Event, own: Fingerprint) {
+        let id = match event {
+            Event::Accepted(from, _) => self.by_fingerprint.get(from),
+            _ => self.cx.connections.get(&conn),
+        };
+        if let Some(state) = id.and_then(|id| self.peers.get_mut(id)) {
+            state.accepted = Some(own);
+        }
+    }
+
+    /// Keeps the SAs of a peer whose new fingerprint is the one that it has announced.
+    fn follow_announced_key(&mut self, peer: &Peer, now: Duration) {
+        let state = self.peers.get(&peer.id).filter(|it| it.announces(peer.fingerprint));
+        let Some(old) = state.map(|state| state.peer.fingerprint) else { return };
+        if self.by_fingerprint.get(&old) == Some(&peer.id) {
+            self.by_fingerprint.remove(&old);
+        }
+        self.by_fingerprint.insert(peer.fingerprint, peer.id);
+        self.update_peer(peer.id, now, |state, cx| state.change_fingerprint(peer.fingerprint, cx));
     }
 
     pub(crate) fn next_connection_id(&mut self) -> ConnectionId {
@@ -285,7 +320,7 @@ impl Keyring {
 
     /// The status of each peer, sorted by ID.
     pub(crate) fn status(&self, now: Duration) -> Vec<Status> {
-        self.peers.values().map(|state| state.status(now)).collect()
+        self.peers.values().map(|state| state.status(&self.cx.links, now)).collect()
     }
 
     fn matching_peers(&self, is_selected: impl Fn(&PeerState) -> bool) -> Vec<PeerId> {

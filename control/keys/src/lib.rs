@@ -39,6 +39,9 @@
 //! | module | contents |
 //! |---|---|
 //! | [`identity`] | the host's self-signed certificate and its fingerprint |
+//! | `link_identity`, `presenter` | the replacement of that certificate, and which one a peer gets |
+//! | `description` | what static peers tell each other about their link |
+//! | `rejections` | the incoming handshakes that have failed over a fingerprint |
 //! | `tls`, `message` | the handshake, and the messages above |
 //! | `path` | NAT detection, and which host starts the exchanges |
 //! | `secret` | HKDF over the TLS exporter |
@@ -49,12 +52,16 @@
 //! This crate is internal to heddle, and its items can change in any version.
 #![forbid(unsafe_code)]
 
+mod description;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub mod identity;
 mod keyring;
+mod link_identity;
 mod message;
 mod path;
+mod presenter;
+mod rejections;
 mod secret;
 #[cfg(test)]
 mod testing;
@@ -72,9 +79,12 @@ use pipelines::tables::fdb::PortGeneration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+pub use description::{Difference, End, Links};
 pub use identity::Identity;
 pub use keyring::Saved;
+pub use link_identity::LinkIdentity;
 pub use path::{KeyingConfig, Path, PathEvent, Reachability};
+pub use rejections::Rejection;
 pub use secret::KeyMaterial;
 pub use thread::{Batch, StartError, Thread};
 
@@ -200,6 +210,12 @@ pub struct Status {
     pub renewal: Option<Duration>,
     /// The error of the last exchange, if it failed.
     pub failure: Option<KeyExchangeError>,
+    /// How the peer's description of the link differs from this host's.
+    pub differences: Vec<Difference>,
+    /// This host's fingerprint that the peer has last accepted.
+    pub accepted: Option<Fingerprint>,
+    /// This host's newest fingerprint that it has told the peer, if the peer takes descriptions.
+    pub announced: Option<Fingerprint>,
 }
 
 /// The outbound SAs in use for a peer.

@@ -6,11 +6,12 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
+use crate::description::Description;
 use crate::path::Addresses;
 
 /// The maximum total size of the messages read from one connection. Each message is one line with
-/// at most 255 SPIs.
-pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 16 << 10;
+/// at most 255 SPIs, or a description.
+pub(crate) const MAX_BYTES_PER_CONNECTION: u64 = 128 << 10;
 /// The longest SA lifetime that a host may announce. The peer keeps its inbound SAs for the
 /// announced time.
 const MAX_SA_LIFETIME: Duration = Duration::from_secs(366 * 86_400);
@@ -33,6 +34,9 @@ pub(crate) enum Message {
     },
     /// The initiator now sends only with the newly negotiated SAs.
     Sending(Spi),
+    /// The sender's view of the link. It follows the parameters if both hosts offer it, and is
+    /// repeated if the receiver's view changes the answer in it.
+    Describe(Description),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +52,9 @@ pub(crate) struct SaParameters {
     /// The addresses for NAT detection, if the host offers it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) addresses: Option<Addresses>,
+    /// Whether the host offers [`Message::Describe`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) describes: bool,
 }
 
 impl Message {
@@ -61,6 +68,7 @@ impl Message {
     pub(crate) fn decode(line: &str) -> Option<Self> {
         match serde_json::from_str(line).ok()? {
             Self::Propose(params) | Self::Accept { params, .. } if params.workers == 0 => None,
+            Self::Describe(description) if !description.is_bounded() => None,
             message => Some(message),
         }
     }
@@ -70,7 +78,7 @@ impl SaParameters {
     pub(crate) fn new(cipher: Cipher, workers: u8, lifetime: Duration) -> Self {
         let lifetime_ms =
             u64::try_from(lifetime.min(MAX_SA_LIFETIME).as_millis()).unwrap_or(u64::MAX);
-        Self { cipher, workers, lifetime_ms, udp_encap: false, addresses: None }
+        Self { cipher, workers, lifetime_ms, udp_encap: false, addresses: None, describes: false }
     }
 
     pub(crate) fn workers(self) -> impl Iterator<Item = WorkerId> {

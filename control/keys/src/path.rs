@@ -9,7 +9,7 @@ use config::KeyPolicy;
 use dataplane::ids::Spi;
 use serde::{Deserialize, Serialize};
 
-use crate::{KeyingSpec, Peer};
+use crate::{KeyingSpec, Links, Peer};
 
 /// A [`KeyingSpec`] whose peers may be behind NAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub struct KeyingConfig {
     pub(crate) taken: Vec<Spi>,
     /// Whether peers may connect to any address of this host.
     pub answers_any_address: bool,
+    /// What this host tells its static peers.
+    pub links: Links,
 }
 
 /// What is known of how a peer can be reached.
@@ -76,7 +78,8 @@ impl KeyingConfig {
     pub fn new(spec: KeyingSpec, reachability: impl Fn(&Peer) -> Reachability) -> Self {
         let KeyingSpec { address, port, hosts, peers, policy, taken } = spec;
         let peers = peers.into_iter().map(|peer| (peer, reachability(&peer))).collect();
-        Self { address, port, hosts, peers, policy, taken, answers_any_address: false }
+        let links = Links::default();
+        Self { address, port, hosts, peers, policy, taken, answers_any_address: false, links }
     }
 }
 

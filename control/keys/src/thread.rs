@@ -22,7 +22,7 @@ use std::time::Duration;
 use aws_lc_rs::rand;
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
-use config::KEY_EXCHANGE_PORT;
+use config::{Fingerprint, KEY_EXCHANGE_PORT};
 use rustix::time::{ClockId, clock_gettime};
 use thiserror::Error;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -33,11 +33,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::keyring::{Action, ConnectionId, Event, Host, Keyring, Saved};
 use super::message::{MAX_BYTES_PER_CONNECTION, Message};
-use super::tls::{self, Tls};
+use super::presenter::Presenter;
+use super::rejections::Rejections;
+use super::tls;
 use super::vm_generation::KernelLog;
 use super::{
-    Command, Identity, KeyExchangeError, KeyingConfig, KeyingSpec, PathEvent, Peer, PeerId,
-    Reachability, Status, Usage,
+    Command, Identity, KeyExchangeError, KeyingConfig, KeyingSpec, LinkIdentity, PathEvent, Peer,
+    PeerId, Reachability, Rejection, Status, Usage,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,6 +84,8 @@ pub struct Batch {
 #[derive(Debug)]
 enum Request {
     Configure(KeyingConfig),
+    SetLinkIdentity(LinkIdentity),
+    Rejections(SyncSender<Vec<(IpAddr, Rejection)>>),
     Rekey(PeerId),
     ReportUsage(Vec<Usage>),
     Status(SyncSender<Vec<Status>>),
@@ -112,7 +116,8 @@ impl Thread {
         keyring.restore(saved);
         let exchange_io = KeyExchangeIo {
             keyring,
-            tls: Tls::new(identity)?,
+            presenter: Presenter::new(identity)?,
+            rejections: Rejections::default(),
             port: KEY_EXCHANGE_PORT,
             address: None,
             answers_any_address: false,
@@ -146,6 +151,16 @@ impl Thread {
     /// Like [`Thread::follow`], with peers that may be behind NAT.
     pub fn configure(&self, config: KeyingConfig) {
         self.0.ask(Request::Configure(config));
+    }
+
+    /// Sets the certificates for static peers. Until then, they get the host's own.
+    pub fn set_link_identity(&self, identity: LinkIdentity) {
+        self.0.ask(Request::SetLinkIdentity(identity));
+    }
+
+    /// The sources of the incoming handshakes that have lately failed over a fingerprint.
+    pub fn rejections(&self) -> Vec<(IpAddr, Rejection)> {
+        self.query(Request::Rejections).recv_timeout(RETRY_INTERVAL).unwrap_or_default()
     }
 
     /// Starts an exchange with a peer within a few seconds, unless this host is
@@ -222,9 +237,18 @@ struct Ends {
     destination: IpAddr,
 }
 
+struct Connection {
+    outbox: UnboundedSender<Message>,
+    /// The address of the other end.
+    address: IpAddr,
+    /// The fingerprint of this host's certificate.
+    presented: Fingerprint,
+}
+
 struct KeyExchangeIo {
     keyring: Keyring,
-    tls: Tls,
+    presenter: Presenter,
+    rejections: Rejections,
     port: u16,
     address: Option<IpAddr>,
     answers_any_address: bool,
@@ -232,7 +256,7 @@ struct KeyExchangeIo {
     is_bind_error_logged: bool,
     known_addresses: HashSet<IpAddr>,
     accepts_unknown_addresses: bool,
-    connections: HashMap<ConnectionId, UnboundedSender<Message>>,
+    connections: HashMap<ConnectionId, Connection>,
     /// Incoming connections that are not authenticated yet, with their addresses.
     handshakes: BTreeMap<ConnectionId, Ends>,
     events: (EventSender, UnboundedReceiver<(ConnectionId, Event)>),
@@ -269,6 +293,12 @@ impl KeyExchangeIo {
     fn handle_request(&mut self, request: Request) {
         match request {
             Request::Configure(spec) => self.configure(spec),
+            Request::SetLinkIdentity(identity) => {
+                if let Err(error) = self.presenter.set_identity(&identity) {
+                    tracing::error!(%error, "cannot use the certificate for static peers");
+                }
+            }
+            Request::Rejections(reply) => _ = reply.send(self.rejections.recent(now())),
             Request::Rekey(peer) => self.keyring.request_rekey(peer, now()),
             Request::ReportUsage(usage) => {
                 usage.into_iter().for_each(|usage| self.keyring.report_usage(usage, now()))
@@ -297,7 +327,7 @@ impl KeyExchangeIo {
             self.listener = None;
             self.is_bind_error_logged = false;
         }
-        self.tls.pin_fingerprints(spec.peers.iter().map(|(peer, _)| peer.fingerprint));
+        self.presenter.configure(&spec);
         self.accepts_unknown_addresses =
             spec.peers.iter().any(|(_, reachability)| *reachability == Reachability::AnyAddress);
         self.known_addresses = spec.hosts.iter().copied().collect();
@@ -315,6 +345,7 @@ impl KeyExchangeIo {
             self.connections.remove(&conn);
             return;
         }
+        self.note_authentication(conn, &event, ends.is_some());
         if let Event::Closed(_) = event {
             self.connections.remove(&conn);
         }
@@ -322,6 +353,30 @@ impl KeyExchangeIo {
         if let Some(Ends { source, destination }) = ends {
             self.keyring.set_source(conn, source);
             self.keyring.set_destination(conn, destination);
+        }
+    }
+
+    /// Records whether the ends of a connection have accepted each other's certificates. A client
+    /// learns that only from the server's first message.
+    fn note_authentication(&mut self, conn: ConnectionId, event: &Event, is_incoming: bool) {
+        let Some(&Connection { address, presented, .. }) = self.connections.get(&conn) else {
+            return;
+        };
+        match *event {
+            Event::Accepted(..) | Event::Received(Message::Accept { .. }) => {
+                self.rejections.forget(address);
+                self.keyring.set_accepted(conn, event, presented);
+            }
+            Event::Closed(KeyExchangeError::Refused) => {
+                self.presenter.on_refused(address, presented);
+                if is_incoming {
+                    self.rejections.record(address, Rejection::Refused, now());
+                }
+            }
+            Event::Closed(KeyExchangeError::Stranger(offered)) if is_incoming => {
+                self.rejections.record(address, Rejection::Offered(offered), now());
+            }
+            _ => {}
         }
     }
 
@@ -337,7 +392,7 @@ impl KeyExchangeIo {
             Action::Send(conn, message) => {
                 // A send error is ignored: if the connection has just closed, the keyring gets a
                 // `Closed` event next.
-                let _ = self.connections.get(&conn).map(|outbox| outbox.send(message));
+                let _ = self.connections.get(&conn).map(|it| it.outbox.send(message));
             }
             Action::Close(conn) => _ = self.connections.remove(&conn),
             Action::Apply { peer, commands, conn } => self.send_batch(peer, commands, conn),
@@ -409,8 +464,8 @@ impl KeyExchangeIo {
     fn connect(&mut self, conn: ConnectionId, peer: Peer) {
         let to = SocketAddr::new(peer.address, self.port);
         let from = self.keyring.local_address(peer.id);
-        let client = self.tls.client_config(peer.fingerprint);
-        self.spawn_connection(conn, async move {
+        let client = self.presenter.tls_for(peer.address).client_config(peer.fingerprint);
+        self.spawn_connection(conn, peer.address, async move {
             let connector = TlsConnector::from(client.map_err(tls_failure)?);
             let stream = connect_from(from, to).await;
             let stream = stream.map_err(|error| KeyExchangeError::Unreachable(error.kind()))?;
@@ -445,9 +500,9 @@ impl KeyExchangeIo {
             self.connections.remove(&oldest);
         }
         let conn = self.keyring.next_connection_id();
-        let server = Arc::clone(&self.tls.server);
+        let server = Arc::clone(&self.presenter.tls_for(from).server);
         self.handshakes.insert(conn, Ends { source: from, destination: local.ip().to_canonical() });
-        self.spawn_connection(conn, async move {
+        self.spawn_connection(conn, from, async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream));
             let stream =
                 handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(classify_error)?;
@@ -463,11 +518,13 @@ impl KeyExchangeIo {
     fn spawn_connection(
         &mut self,
         conn: ConnectionId,
+        address: IpAddr,
         handshake: impl Future<Output = HandshakeResult> + Send + 'static,
     ) {
         let (outbox, mut messages) = unbounded_channel();
         let events = self.events.0.clone();
-        self.connections.insert(conn, outbox);
+        let presented = self.presenter.tls_for(address).fingerprint;
+        self.connections.insert(conn, Connection { outbox, address, presented });
         tokio::spawn(async move {
             let send_event = |event| _ = events.send((conn, event));
             let established = tokio::select! {

@@ -35,6 +35,8 @@ struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
 pub(crate) struct Tls {
     endpoint: TlsEndpoint,
     pinned: Arc<PinnedFingerprints>,
+    /// The fingerprint of the certificate that this host presents.
+    pub(crate) fingerprint: Fingerprint,
     /// The server configuration, which accepts only clients whose certificates are
     /// [pinned](Self::pin_fingerprints).
     pub(crate) server: Arc<ServerConfig>,
@@ -53,9 +55,18 @@ impl Trust for PinnedFingerprints {
 
 impl Tls {
     pub(crate) fn new(identity: &Identity) -> Result<Self, Error> {
+        Self::with_pins(identity, Arc::default())
+    }
+
+    /// Another identity of this host, which shares the pinned fingerprints.
+    pub(crate) fn with_identity(&self, identity: &Identity) -> Result<Self, Error> {
+        Self::with_pins(identity, Arc::clone(&self.pinned))
+    }
+
+    fn with_pins(identity: &Identity, pinned: Arc<PinnedFingerprints>) -> Result<Self, Error> {
         let endpoint = TlsEndpoint::new(identity.certified.as_ref().clone(), ALPN_PROTOCOL);
-        let pinned = Arc::<PinnedFingerprints>::default();
-        Ok(Self { server: endpoint.server(Arc::clone(&pinned) as _)?, endpoint, pinned })
+        let server = endpoint.server(Arc::clone(&pinned) as _)?;
+        Ok(Self { endpoint, pinned, fingerprint: identity.fingerprint(), server })
     }
 
     /// Replaces the fingerprints that the server accepts.

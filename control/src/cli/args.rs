@@ -82,10 +82,14 @@ pub(super) enum Command {
     /// The daemon need not run. If the host has no identity yet, this creates it in the state
     /// directory, where the daemon finds it.
     Fingerprint {
-        /// The configuration file, of which only `host.state` is used. Default:
+        /// The configuration file, of which only `[host]` is used. Default:
         /// /etc/heddle/heddle.toml, if it exists.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
+        /// Create a new key for static peers, and print its fingerprint. The previous key stays
+        /// valid until each of them has the new fingerprint.
+        #[arg(long)]
+        replace: bool,
     },
     /// Check this host and the paths to its peers, and print a fix for each problem.
     ///

@@ -3,16 +3,19 @@
 
 use std::path::Path;
 
-use config::Configuration;
+use config::{Configuration, Kind, ONE_CARD_ADVICE, PortConfig, Report};
+use keys::LinkIdentity;
 use keys::identity::{self, Identity};
 use model::check::{Warning, check_file, file_warnings};
 use switch::sa::static_keys::StaticSa;
+use switch::underlay_choice::choose;
 
 use super::Failure;
 
 pub(super) fn check(path: &Path) -> Result<String, Failure> {
     let file = Configuration::load(path)?;
     let summary = check_file(&file, path)?;
+    check_lan_ports(&file, path)?;
     StaticSa::load_all(&file, switch::count_workers(&file))
         .map_err(|error| Failure::wrong(error.to_string()))?;
     let mut warnings = file_warnings(&file, &summary.model);
@@ -23,11 +26,35 @@ pub(super) fn check(path: &Path) -> Result<String, Failure> {
     Ok(text)
 }
 
+/// Refuses a link's LAN port on the device that the underlay would get on this host. The daemon
+/// skips such a port.
+fn check_lan_ports(file: &Configuration, path: &Path) -> Result<(), Report> {
+    let Some(underlay) = &file.underlay else { return Ok(()) };
+    let device = choose(underlay, &file.host.state, None, None).device;
+    let is_link =
+        |name: &str| file.networks.iter().any(|it| it.name == name && !it.peers.is_empty());
+    let is_on_underlay = |port: &PortConfig| {
+        port.lan && port.device.netns().is_none() && port.device.name() == Some(&device)
+    };
+    let mut ports = file.ports.iter().filter(|port| is_on_underlay(port));
+    let Some(port) = ports.find(|port| is_link(&port.network)) else { return Ok(()) };
+    let found =
+        format!("the LAN port `{}` on {device}, by which this host reaches its peers", port.name);
+    let expected = "a device that is not the underlay's";
+    Err(Report::whole(
+        &path.display().to_string(),
+        Kind::Conflict,
+        found,
+        expected,
+        ONE_CARD_ADVICE,
+    ))
+}
+
 /// Finds a peer that has this host's fingerprint. It creates no identity.
 fn own_fingerprint(config: &Configuration) -> Option<Warning> {
     let state =
         Some(&config.host.state).filter(|state| state.join(identity::FILE_NAME).exists())?;
-    let own = Identity::open(state).ok()?.fingerprint();
+    let own = LinkIdentity::load(state, &Identity::open(state).ok()?).ok()?.fingerprint();
     let peer = config.peers.iter().find(|peer| peer.fingerprint == Some(own))?;
     let fix = "use the one that `heddle fingerprint` prints on that host";
     Some(Warning::new("peer", &peer.name, "its `fingerprint` is this host's own", fix))

@@ -136,7 +136,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Uninstall(options) => uninstall::run(&options),
         Command::Status { json } => status::run(&connect()?, json),
         Command::Check { config } => print(check::check(&config)?),
-        Command::Fingerprint { config } => fingerprint::run(config.as_deref()),
+        Command::Fingerprint { config, replace } => fingerprint::run(config.as_deref(), replace),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),

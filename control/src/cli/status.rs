@@ -26,6 +26,7 @@ pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
     let sections = [
         host(&status),
         networks(&status),
+        sites(&status),
         cards(&status),
         endpoints(&status, "host port", |row| row.is_host),
         endpoints(&status, "container", is_container),
@@ -88,6 +89,14 @@ fn networks(status: &Status) -> String {
         ]
     });
     section(columns, rows, "networks")
+}
+
+fn sites(status: &Status) -> String {
+    let columns = ["site", "state", "address", "subnets"].map(|heading| (heading, Left));
+    let rows = status.sites.iter().map(|row| {
+        [row.name.clone(), row.state.text().to_owned(), list(row.address), list(&row.subnets)]
+    });
+    section(columns, rows, "peers")
 }
 
 fn cards(status: &Status) -> String {

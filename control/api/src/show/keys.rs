@@ -34,6 +34,10 @@ pub struct Peer {
     pub left: Option<u64>,
     /// The error of the last key negotiation, if it failed.
     pub failure: Option<String>,
+    /// This host's fingerprint that the peer was last told; null unless it is a static peer that
+    /// takes descriptions of its link.
+    #[serde(default)]
+    pub announced: Option<String>,
 }
 
 impl View {
@@ -51,9 +55,13 @@ impl View {
                 renewal: status.renewal.as_ref().map(Duration::as_secs),
                 left: outbound_keys.map(|sending| sending.left.as_secs()),
                 failure: status.failure.as_ref().map(ToString::to_string),
+                announced: status.announced.as_ref().map(ToString::to_string),
             })
         });
-        Self { fingerprint: daemon.fingerprint().to_string(), peers: peers.collect() }
+        Self {
+            fingerprint: daemon.link_identity().fingerprint().to_string(),
+            peers: peers.collect(),
+        }
     }
 
     /// Formats the view for the terminal.

@@ -396,7 +396,12 @@ impl ObjectValidator {
         } else if let Some(network) = self.parents.network_on(name).filter(|_| netns.is_none()) {
             format!("a device that is not the parent of network `{network}`")
         } else if self.tunnels.is_underlay_device(name) && netns.is_none() {
-            "a device that is not the underlay's".to_owned()
+            let problem = name_conflict("device", name, "a device that is not the underlay's");
+            return Some(if port.lan {
+                problem.with_advice(crate::ONE_CARD_ADVICE)
+            } else {
+                problem
+            });
         } else {
             return None;
         };

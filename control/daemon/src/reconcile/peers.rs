@@ -18,6 +18,10 @@ impl LocalState {
         cluster: &mut impl ClusterHooks,
     ) -> Result<(), SwitchError> {
         self.keys.expire_previous_sas(&mut self.switch)?;
+        let state_dir = self.host().state.clone();
+        if self.keys.follow_replacement(&state_dir, &self.switch) {
+            self.update_key_peers();
+        }
         for peer in self.switch.maintain_tunnels()? {
             self.keys.thread.rekey(peer);
         }

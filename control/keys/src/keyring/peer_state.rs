@@ -4,15 +4,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use config::Fingerprint;
 use pipelines::tables::sa::MAX_RANDOM_IVS;
 use serde::{Deserialize, Serialize};
 
+use super::descriptions::Descriptions;
 use super::epochs::{OutboundEpoch, SaEpochs};
 use super::{Action, ConnectionId, Context, EXCHANGE_TIMEOUT, Event};
 use crate::message::{Message, SaParameters};
 use crate::path::Addresses;
 use crate::secret::{Role, Secret};
-use crate::{Command, KeyExchangeError, Path, PathEvent, Peer, Reachability, Status, Usage};
+use crate::{Command, KeyExchangeError, Links, Path, PathEvent, Peer, Reachability, Status, Usage};
 
 /// The retry delay after the first failed key exchange. It doubles with each further failure, up to
 /// [`MAX_BACKOFF`].
@@ -34,6 +36,9 @@ const MAX_UNLOGGED_FAILURES: u32 = 3;
 /// How long a passive host waits for the exchange that it has asked for. It exceeds
 /// [`MIN_REKEY_INTERVAL`], for which the peer may delay it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the SAs of a peer's previous key outlast the change of its fingerprint. Whoever has
+/// stolen that key can announce the new fingerprint too.
+pub(super) const PREVIOUS_KEY_GRACE: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct PeerState {
@@ -54,6 +59,11 @@ pub(super) struct PeerState {
     failures: Failures,
     /// Whether to use ESP in UDP, because plain ESP got no replies.
     needs_udp: bool,
+    descriptions: Descriptions,
+    /// This host's fingerprint that the peer has last accepted.
+    pub(super) accepted: Option<Fingerprint>,
+    /// When all SAs end, unless an exchange with the peer's new key has succeeded.
+    previous_key_until: Option<Duration>,
 }
 
 /// The failed exchanges since the last successful one.
@@ -75,6 +85,12 @@ pub(super) struct Saved {
     needs_udp: bool,
     #[serde(default)]
     path: Option<Path>,
+    #[serde(default)]
+    descriptions: Descriptions,
+    #[serde(default)]
+    accepted: Option<Fingerprint>,
+    #[serde(default)]
+    previous_key_until: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -129,14 +145,27 @@ impl PeerState {
             is_waiting: false,
             failures,
             needs_udp: false,
+            descriptions: Descriptions::default(),
+            accepted: None,
+            previous_key_until: None,
         }
     }
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
-        let Saved { epochs, renewal, needs_udp, path } = saved;
+        let Saved { epochs, renewal, needs_udp, path, descriptions, accepted, previous_key_until } =
+            saved;
         cx.inbound_spis.extend(epochs.all_inbound_spis());
         let local_address = path.and_then(|path| path.local_address);
-        Self { epochs, needs_udp, path, local_address, ..Self::new(peer, renewal) }
+        Self {
+            epochs,
+            needs_udp,
+            path,
+            local_address,
+            descriptions,
+            accepted,
+            previous_key_until,
+            ..Self::new(peer, renewal)
+        }
     }
 
     /// Aborts a running exchange and returns the state for a hot restart.
@@ -147,6 +176,9 @@ impl PeerState {
             renewal: self.rekey_at,
             needs_udp: self.needs_udp,
             path: self.path,
+            descriptions: self.descriptions.clone(),
+            accepted: self.accepted,
+            previous_key_until: self.previous_key_until,
         }
     }
 
@@ -157,7 +189,32 @@ impl PeerState {
     pub(super) fn next_timeout(&self) -> Duration {
         let start = if self.is_waiting { Duration::MAX } else { self.rekey_at };
         let deadline = self.exchange.as_ref().map_or(start, |exchange| exchange.expires_at);
-        self.epochs.next_timeout().map_or(deadline, |due| due.min(deadline))
+        let expiries = self.epochs.next_timeout().into_iter().chain(self.previous_key_until);
+        expiries.fold(deadline, Duration::min)
+    }
+
+    /// Whether the peer has said that it replaces its key by the one with this fingerprint.
+    pub(super) fn announces(&self, fingerprint: Fingerprint) -> bool {
+        fingerprint != self.peer.fingerprint
+            && self.descriptions.peer_fingerprint() == Some(fingerprint)
+    }
+
+    pub(super) fn change_fingerprint(&mut self, fingerprint: Fingerprint, cx: &mut Context) {
+        self.close_exchange(cx);
+        self.peer.fingerprint = fingerprint;
+        self.previous_key_until.get_or_insert(cx.now + PREVIOUS_KEY_GRACE);
+        self.rekey_now(cx);
+    }
+
+    /// Whether an exchange is needed to give the peer a current description.
+    pub(super) fn has_news(&self, cx: &Context) -> bool {
+        !self.has_asked_peer && self.descriptions.is_outdated(self.peer.id, &cx.links)
+    }
+
+    /// Schedules an exchange for `start`, or for when the SAs are old enough.
+    pub(super) fn rekey_soon(&mut self, start: Duration) {
+        let earliest = self.epochs.installed_at().map_or(start, |time| time + MIN_REKEY_INTERVAL);
+        self.rekey_at = self.rekey_at.min(start.max(earliest));
     }
 
     pub(super) fn change_address(&mut self, address: IpAddr, cx: &mut Context) {
@@ -181,9 +238,7 @@ impl PeerState {
 
     pub(super) fn request_rekey(&mut self, cx: &mut Context) {
         if !self.is_passive() {
-            let earliest =
-                self.epochs.installed_at().map_or(cx.now, |time| time + MIN_REKEY_INTERVAL);
-            self.rekey_at = self.rekey_at.min(cx.now.max(earliest));
+            self.rekey_soon(cx.now);
         }
     }
 
@@ -234,6 +289,7 @@ impl PeerState {
             Path::new(own, peers, peer_address, phase.is_responder(), cx.address)
         });
         let has_nat = path.is_some_and(Path::has_nat);
+        let describes = local.describes && remote.is_some_and(|params| params.describes);
         let mut send = |message| cx.actions.push_back(Action::Send(conn, message));
         let tx_spi = self.epochs.outbound_spi();
         let installed_msg =
@@ -246,16 +302,25 @@ impl PeerState {
             }
             (Phase::Authenticated(secret), Received(Message::Propose(remote))) => {
                 send(Message::Accept { params: local, sending: tx_spi });
+                self.begin_descriptions(conn, describes, cx);
                 local.udp_encap |= remote.udp_encap || has_nat;
                 Phase::Accepted(secret, remote)
             }
             (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
+                self.begin_descriptions(conn, describes, cx);
                 self.epochs.retire_old(conn, sending, cx.now);
                 local.udp_encap |= params.udp_encap || has_nat;
                 let installs =
                     self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
                 self.queue_commands(installs, Some(conn), cx);
                 Phase::Preparing(secret)
+            }
+            (phase, Received(Message::Describe(theirs))) if describes => {
+                self.descriptions
+                    .receive(theirs, self.peer.id, &cx.links)
+                    .into_iter()
+                    .for_each(send);
+                phase
             }
             (Phase::Preparing(secret), Applied) => {
                 send(installed_msg);
@@ -307,6 +372,15 @@ impl PeerState {
         self.exchange = Some(Exchange { conn, phase, local, remote, peer_address, expires_at });
     }
 
+    fn begin_descriptions(&mut self, conn: ConnectionId, describes: bool, cx: &mut Context) {
+        if describes {
+            let message = self.descriptions.begin(self.peer.id, &cx.links);
+            cx.actions.extend(message.map(|message| Action::Send(conn, message)));
+        } else {
+            self.descriptions = Descriptions::default();
+        }
+    }
+
     fn queue_commands(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
         if !commands.is_empty() {
             cx.actions.push_back(Action::Apply { peer: self.peer.id, commands, conn });
@@ -354,6 +428,9 @@ impl PeerState {
     }
 
     pub(super) fn handle_timeout(&mut self, cx: &mut Context) {
+        if self.previous_key_until.take_if(|time| *time <= cx.now).is_some() {
+            self.remove_all_sas(cx);
+        }
         let removals = self.epochs.expire(cx.now, cx);
         self.queue_commands(removals, None, cx);
         // This check needs no timer of its own, because failed rekeying attempts are retried often
@@ -381,13 +458,16 @@ impl PeerState {
         }
     }
 
-    pub(super) fn status(&self, now: Duration) -> Status {
+    pub(super) fn status(&self, links: &Links, now: Duration) -> Status {
         Status {
             peer: self.peer.id,
             sending: self.epochs.outbound_status(now),
             inbound: self.epochs.all_inbound_spis().count(),
             renewal: self.exchange.is_none().then(|| self.rekey_at.saturating_sub(now)),
             failure: self.failures.last_error.clone(),
+            differences: self.descriptions.differences(&self.peer, links),
+            accepted: self.accepted,
+            announced: self.descriptions.own_fingerprint(),
         }
     }
 
@@ -395,6 +475,7 @@ impl PeerState {
         let policy = cx.policy;
         let mut params = SaParameters::new(policy.cipher, cx.host.workers, 2 * policy.time);
         params.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
+        params.describes = cx.links.describes(self.peer.id);
         let peer_address = self.peer.address;
         let own = cx.address.map(|address| self.local_address.unwrap_or(address));
         params.addresses = own.and_then(|own| match self.reachability {
@@ -455,7 +536,7 @@ impl PeerState {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
         let is_connected =
             phase.is_some_and(|phase| !phase.is_responder() && !matches!(phase, Phase::Connecting));
-        is_connected && cx.host.fingerprint.0 < self.peer.fingerprint.0
+        is_connected && self.accepted.unwrap_or(cx.host.fingerprint).0 < self.peer.fingerprint.0
     }
 
     /// Installs the new outbound SAs and schedules the next rekeying.
@@ -471,6 +552,7 @@ impl PeerState {
             cx.actions.push_back(Action::LogRecovery(self.peer));
         }
         self.has_asked_peer = false;
+        self.previous_key_until = None;
         let time = cx.policy.time;
         let delay = match self.path.zip(remote) {
             Some((path, _)) if path.is_passive => time + time / 4,
@@ -481,6 +563,9 @@ impl PeerState {
             _ => cx.jitter(time, 0.1),
         };
         self.rekey_at = cx.now + delay;
+        if self.has_news(cx) {
+            self.rekey_soon(cx.now);
+        }
     }
 
     /// Closes the running exchange, complete or not, and returns its phase.
@@ -511,7 +596,11 @@ impl PeerState {
 
     fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context) {
         let Failures { count, similar_in_a_row, last_error, .. } = &mut self.failures;
-        let backoff = INITIAL_BACKOFF * (1 << (*count).min(16));
+        // A peer with two keys presents the other next, unless a neighbour behind this host's NAT
+        // refuses that first.
+        let retries_soon =
+            matches!(failure, KeyExchangeError::Stranger(_)) && count.is_multiple_of(2);
+        let backoff = INITIAL_BACKOFF * if retries_soon { 1 } else { 1 << (*count).min(16) };
         self.rekey_at = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
         *count = count.saturating_add(1);
         let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;

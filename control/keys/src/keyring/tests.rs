@@ -1,6 +1,7 @@
 //! Tests of the keyring with a simulated clock: first step by step, then with two hosts that
 //! restart and suspend, over a network that loses, delays and reorders.
 
+mod descriptions;
 mod nat;
 mod policy;
 mod world;

@@ -1,12 +1,18 @@
 //! Links between sites: a peer behind NAT, tunnels that work one way, and fragmented outer packets.
 //! `heddle perf deadlines` bounds the times.
 
+mod default_route;
+mod ends;
 mod generated;
 mod hub;
 mod interference;
 mod internet;
 mod leaks;
+mod listed;
+mod new_key;
+mod one_card;
 mod routed;
+mod second_hub;
 
 use std::net::SocketAddrV4;
 
