@@ -20,6 +20,7 @@ pub struct Failure {
 const EXIT_SUCCESS: u8 = 0;
 const EXIT_FAILURE: u8 = 1;
 const EXIT_USAGE: u8 = 2;
+const EXIT_CHANGES: u8 = 3;
 
 impl Failure {
     /// A failed operation: exit code 1.
@@ -35,6 +36,11 @@ impl Failure {
     /// A failure that the command's output has already reported.
     pub fn shown() -> Self {
         Self::failed("")
+    }
+
+    /// A preview has found changes, and has printed them: exit code 3.
+    pub fn changes_found() -> Self {
+        Self { message: String::new(), exit_code: EXIT_CHANGES }
     }
 
     /// An early exit with code 0, because the reader closed the output.

@@ -45,6 +45,7 @@ mod port_checks;
 pub mod query;
 mod records;
 mod redact;
+mod reload;
 mod response;
 mod route;
 pub mod secrets;

@@ -109,10 +109,6 @@ impl Api {
         result.map(|()| ApiResponse::empty()).map_err(ApiResponse::conflict)
     }
 
-    pub(crate) async fn reload(&self) -> Reply {
-        await_change(graceful::reload(&self.daemon)).await.map(ApiResponse::ok)
-    }
-
     async fn wait_for_service_removals(&self) {
         wait_while(PROPAGATION_TIMEOUT, || self.daemon.borrow().next_service_removal().is_some())
             .await;
@@ -203,7 +199,7 @@ impl Api {
     }
 }
 
-async fn await_change<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
+pub(crate) async fn await_change<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
     let result = change.await.map_err(ApiResponse::internal)?;
     Ok(result.ok_or_else(|| ApiResponse::conflict("heddle is shutting down"))??)
 }

@@ -150,7 +150,9 @@ impl From<Error> for ApiResponse {
         let (status, problems) = match &error {
             Error::Config(report) => (StatusCode::UNPROCESSABLE_ENTITY, &report.problems[..]),
             Error::Invalid { problems, .. } => (StatusCode::UNPROCESSABLE_ENTITY, &problems[..]),
-            Error::Clash { problem, .. } => (StatusCode::CONFLICT, slice::from_ref(&**problem)),
+            Error::Clash { problem, .. } | Error::Disconnects { problem, .. } => {
+                (StatusCode::CONFLICT, slice::from_ref(&**problem))
+            }
             Error::NotFound { .. } | Error::NoBackend { .. } => (StatusCode::NOT_FOUND, &[][..]),
             Error::Exists { .. }
             | Error::Occupied { .. }
@@ -162,6 +164,9 @@ impl From<Error> for ApiResponse {
             | Error::OwnedBySwarm(_)
             | Error::Renamed { .. }
             | Error::InUse { .. }
+            | Error::NothingToConfirm
+            | Error::LateConfirmation
+            | Error::UnconfirmableState
             | Error::Keys(_)
             | Error::Plan(_) => (StatusCode::CONFLICT, &[][..]),
             Error::State(_)

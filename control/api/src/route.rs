@@ -51,6 +51,9 @@ enum Target<'a> {
     UnenforcedRules,
     Status,
     Reload,
+    ReloadPreview,
+    ReloadTrial,
+    ReloadConfirmation,
     Drain,
     Stop,
     Upgrade,
@@ -154,7 +157,15 @@ impl Api {
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().peer_paths())))
             }
-            (&Method::POST, Target::Reload) => self.reload().await,
+            (&Method::POST, Target::Reload) => self.reload(query, &body).await,
+            (&Method::GET, Target::ReloadPreview) => {
+                Ok(ApiResponse::ok(self.daemon.borrow().preview_reload()?))
+            }
+            (&Method::POST, Target::ReloadTrial) => self.try_reload(body).await,
+            (&Method::POST, Target::ReloadConfirmation) => {
+                self.daemon.borrow_mut().confirm_reload()?;
+                Ok(ApiResponse::empty())
+            }
             (&Method::GET, Target::Drain) => {
                 Ok(ApiResponse::ok(self.daemon.borrow().drain_progress()))
             }
@@ -225,6 +236,9 @@ impl<'a> Target<'a> {
                 ),
             ) => Self::Swarm(name),
             ("observe", Some("summary")) => Self::ObservedSummary,
+            ("reload", Some("preview")) => Self::ReloadPreview,
+            ("reload", Some("trial")) => Self::ReloadTrial,
+            ("reload", Some("confirm")) => Self::ReloadConfirmation,
             (_, Some(_)) => return None,
             ("observe", _) => Self::Observe,
             ("service-names", _) => Self::ServiceNames,

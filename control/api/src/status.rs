@@ -33,6 +33,9 @@ pub struct Status {
     /// Whether `heddle drain` or a swarm has taken this host out of service.
     #[serde(default)]
     pub drained: bool,
+    /// The configuration file, compared with what runs.
+    #[serde(default)]
+    pub file: daemon::reload::FileStatus,
     /// The cluster.
     pub cluster: show::cluster::View,
     /// The runtimes other than Docker that have containers here. `heddle status` adds Docker.
@@ -152,6 +155,7 @@ impl Status {
             floating: Vec::new(),
             failover: failover(daemon, &names),
             drained: daemon.is_drained(),
+            file: daemon.file_status(),
             problems: Vec::new(),
         };
         for FloatingReport { address, services, holder, problem, .. } in daemon.floating_reports() {
@@ -165,6 +169,7 @@ impl Status {
             let fix = "add the address to its `floating`, or to its label `heddle.floating`";
             status.problems.push(Check::new("service", names.replace(service)).fail(cause, fix));
         }
+        status.problems.extend(crate::reload::file_checks(&status.file));
         status.find_problems(daemon, &names);
         status
     }

@@ -57,6 +57,8 @@ state_files! {
     LAN_ADDRESSES = "lan-addresses-1.json", Rebuilt;
     /// The resolved addresses of external backends.
     LANS = "lans-1.json", Rebuilt;
+    /// The configuration before a reload that has not been confirmed.
+    ROLLBACK = "rollback-1.json", Required("check the configuration file, which may be an unconfirmed one");
     /// The sequence numbers and IVs of static SAs.
     STATIC_SAS = "static-sas-1.json", Required("replace the key of each [[sa]] on both hosts");
     /// The device and address of the swarm's data path.

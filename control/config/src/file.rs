@@ -3,6 +3,7 @@
 
 mod flaws;
 mod lan_gateways;
+pub(crate) mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Read};
@@ -76,10 +77,13 @@ pub struct FlawedFile {
     pub flaws: Option<Report>,
 }
 
-/// The keys that the file has, even if their values are the defaults. They take no part in a
-/// comparison of configurations.
+/// The file's text, and the keys that it has even if their values are the defaults. They take no
+/// part in a comparison of configurations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WrittenKeys {
+    text: Arc<str>,
+    /// The tables that are no objects, as they are written.
+    settings: serde_json::Value,
     pub(crate) host: BTreeSet<String>,
     /// By the network's name.
     networks: BTreeMap<String, BTreeSet<String>>,
@@ -125,8 +129,17 @@ impl Configuration {
 
     /// Like [`Self::load`], but a file whose only errors are [flaws](crate::flaw) loads.
     pub fn load_with_flaws(path: &FilePath) -> Result<FlawedFile, Report> {
-        let name = path.display().to_string();
-        let mut file = Self::parse_with_flaws(&load_text(path, &name)?, &name)?;
+        Self::load_text(&Self::read(path)?, &path.display().to_string())
+    }
+
+    /// Reads the text of the file at `path`.
+    pub fn read(path: &FilePath) -> Result<String, Report> {
+        load_text(path, &path.display().to_string())
+    }
+
+    /// Like [`Self::load_with_flaws`], for a text that has been read already.
+    pub fn load_text(text: &str, file_name: &str) -> Result<FlawedFile, Report> {
+        let mut file = Self::parse_with_flaws(text, file_name)?;
         if !file.config.written_keys.host.contains("memory")
             && let Some(limit) = base::memory_limits::lowest()
         {
@@ -164,9 +177,15 @@ impl Configuration {
             return Err(report(problems));
         }
         let unnamed_gateways = lan_gateways::remove_unnamed(&mut config, &root);
-        config.written_keys = WrittenKeys { retired, unnamed_gateways, ..WrittenKeys::of(&root) };
+        config.written_keys =
+            WrittenKeys { text: text.into(), retired, unnamed_gateways, ..WrittenKeys::of(&root) };
         let flaws = Some(flaws::find(&config, &root)).filter(|flaws| !flaws.is_empty()).map(report);
         Ok(FlawedFile { config, flaws })
+    }
+
+    /// The text that was parsed.
+    pub fn text(&self) -> &str {
+        &self.written_keys.text
     }
 
     /// Whether the table of a network has `key`, even if its value is the default.
@@ -186,6 +205,7 @@ impl WrittenKeys {
     fn of(root: &Node) -> Self {
         let networks = table_list(root, "network", &mut Vec::new()).iter();
         Self {
+            settings: settings::written_in(root),
             host: root.get("host").map(keys_of).unwrap_or_default(),
             networks: networks.map(|table| (name_of(table).to_owned(), keys_of(table))).collect(),
             ..Self::default()

@@ -73,6 +73,17 @@ pub enum Error {
     Renamed { kind: Kind, name: String, found: String },
     #[error("the {kind} `{name}` is in use ({}): remove them first", users.join(", "))]
     InUse { kind: Kind, name: String, users: Vec<String> },
+    #[error(
+        "the file would disconnect the {kind} `{name}`, which was created at run time: {problem}. \
+         Change or remove that first"
+    )]
+    Disconnects { kind: Kind, name: String, problem: Box<Problem> },
+    #[error("no reload awaits a confirmation")]
+    NothingToConfirm,
+    #[error("the time for the confirmation has run out: repeat the reload")]
+    LateConfirmation,
+    #[error("a change of `host.state` cannot be rolled back: reload it while no timer runs")]
+    UnconfirmableState,
     /// IDs or addresses cannot be allocated.
     #[error("{}", join_errors(.0))]
     Plan(Vec<PlanError>),

@@ -2,10 +2,11 @@
 
 use config::flaw::{Flaw, KeyFlaw, Surroundings};
 use config::policy::Policy;
-use config::{NetworkConfig, Path, PortConfig, Problem, Remote, ServiceConfig};
+use config::{NetworkConfig, Path, PeerConfig, PortConfig, Problem, Remote, ServiceConfig};
 use model::check::{InvalidObject, PolicyOwner, invalid_objects};
 use model::objects::{Model, Peer};
 use serde_json::Value;
+use switch::connected_lans::subnet_flaw;
 
 use crate::{Daemon, Error, Kind};
 
@@ -33,11 +34,26 @@ impl Daemon {
                 let old = self.local.model().services.get(&service.name);
                 new_problem(service.flaw(), old.and_then(|old| old.spec.flaw()))
             }),
-            Kind::Peer => return Ok(()),
+            Kind::Peer => {
+                let peer = PeerConfig::from_json(body.clone());
+                return self.refuse_lan_subnets(peer.as_ref().ok(), self.local.model());
+            }
         };
         // The body's validation reports why it does not parse.
         let problems = problems.unwrap_or_default();
         if problems.is_empty() { Ok(()) } else { Err(Error::Invalid { kind, problems }) }
+    }
+
+    /// Fails if one of `peers` gets a subnet that would take a connected LAN's addresses into its
+    /// link. `next` is the model that results from the change.
+    pub(crate) fn refuse_lan_subnets<'p>(
+        &self,
+        peers: impl IntoIterator<Item = &'p PeerConfig>,
+        next: &Model,
+    ) -> Result<(), Error> {
+        let Some((_, flaw)) = subnet_flaw(peers, self.local.model(), next) else { return Ok(()) };
+        let problems = vec![flaw.at(Path::default().key("subnets"))];
+        Err(Error::Invalid { kind: Kind::Peer, problems })
     }
 
     fn network_problems(&self, network: &NetworkConfig, body: &Value) -> Vec<Problem> {

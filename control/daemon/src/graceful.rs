@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use config::Configuration;
 use model::Stored;
@@ -17,6 +18,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep_until;
 
 use crate::port_conflicts::check_ports;
+use crate::reload::notifying_systemd;
 use crate::{Daemon, Error, Kind, Reloaded};
 
 /// The task handle of a graceful change that is in progress.
@@ -41,11 +43,23 @@ pub fn update_service(daemon: &Rc<RefCell<Daemon>>, name: &str, patch: Value) ->
     })
 }
 
-/// Calls [`reload`](crate::reload::reload), after resetting the connections of the services and
-/// ports that the file removes.
-pub fn reload(daemon: &Rc<RefCell<Daemon>>) -> Pending<Reloaded> {
-    let services = services_closed_by_file(&daemon.borrow()).unwrap_or_default();
-    after_connection_resets(daemon, services, crate::reload::reload)
+/// Calls [`Daemon::reload_with`], after resetting the connections of the services and ports that
+/// the file removes.
+pub fn reload(daemon: &Rc<RefCell<Daemon>>, timeout: Option<Duration>) -> Pending<Reloaded> {
+    let services = services_closed_by_file(&daemon.borrow(), timeout).unwrap_or_default();
+    after_connection_resets(daemon, services, move |daemon| {
+        notifying_systemd(|| daemon.reload_with(timeout))
+    })
+}
+
+/// Returns to the configuration before an unconfirmed reload, in the same way. Call it at
+/// [`Daemon::next_rollback`].
+pub fn roll_back(daemon: &Rc<RefCell<Daemon>>) -> Pending<()> {
+    let planned = daemon.borrow_mut().plan_rollback().and_then(Result::ok);
+    let services = planned.map(|planned| daemon.borrow().local.services_closed_by(&planned));
+    after_connection_resets(daemon, services.unwrap_or_default(), |daemon| {
+        notifying_systemd(|| daemon.roll_back())
+    })
 }
 
 /// The service as `patch` would leave it, if that removes a port or address; `None` if it does not,
@@ -69,11 +83,11 @@ fn service_with_fewer_ports(
 
 /// The services that a reload would remove or take ports from; `None` if there are none or the
 /// configuration file is invalid.
-fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
-    let Daemon { config_path, local, cluster, .. } = daemon;
+fn services_closed_by_file(daemon: &Daemon, timeout: Option<Duration>) -> Option<NextServices> {
+    let Daemon { config_path, local, rollback, .. } = daemon;
     local.config().services.first()?;
-    let config = &Configuration::load(config_path).ok()?;
-    daemon.check_floating_of_file(config).ok()?;
+    let config = Configuration::load(config_path).ok()?;
+    rollback.check_state_directory(&config, timeout).ok()?;
     let names: BTreeSet<_> = config.services.iter().map(|service| &service.name).collect();
     let removes_service =
         local.config().services.iter().any(|service| !names.contains(&service.name));
@@ -81,8 +95,7 @@ fn services_closed_by_file(daemon: &Daemon) -> Option<NextServices> {
     {
         return None;
     }
-    let objects = cluster.objects_to_keep(local, config);
-    local.services_closed_by(&cluster.state, config, &objects)
+    Some(local.services_closed_by(&daemon.plan_reload(config).ok()?))
 }
 
 fn after_connection_resets<T: 'static>(

@@ -92,6 +92,7 @@ pub struct Daemon {
     floating: floating::Floating,
     drain: drain::Drain,
     path_probes: path_probes::PathProbes,
+    rollback: reload::Rollback,
     /// The last result of [`Daemon::underlay_override`], which has been logged.
     logged_override: Option<UnderlayOverride>,
     /// Whether a new process has taken over in a hot restart, after which this process must make no

@@ -6,6 +6,7 @@
 mod apply;
 mod backend_states;
 mod closing;
+mod file;
 mod guest_states;
 mod objects;
 mod peers;
@@ -18,7 +19,6 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use base::cow_map::Map;
-use base::state_files::CLOSED_NETWORKS;
 use config::{Configuration, Fingerprint, HostConfig, ObjectValidator};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -26,8 +26,6 @@ use model::device_location::DeviceLocation;
 use model::objects::{Change, Model};
 use model::store::Store;
 use model::{Desired, GuestStates, Inventory, Skipped, Stored};
-use switch::compile::NextServices;
-use switch::sa::static_keys::StaticSa;
 use switch::{Switch, SwitchError};
 
 use crate::data_path::SwarmAddresses;
@@ -35,6 +33,7 @@ use crate::keys::KeyExchange;
 use crate::peer_names::PeerNames;
 use crate::shutdown::{ShutdownMode, ShutdownSignal};
 use crate::{Error, Kind};
+pub(crate) use file::FilePlan;
 use records::PluginData;
 
 /// Run-time objects by kind and storage key.
@@ -152,54 +151,6 @@ impl LocalState {
             Ok(()) => {}
         }
         Ok(())
-    }
-
-    /// The services that [`apply_config`](Self::apply_config) would remove or take ports from;
-    /// `None` if it would fail.
-    pub(crate) fn services_closed_by(
-        &self,
-        cluster: &impl ClusterHooks,
-        file: &Configuration,
-        objects: &ObjectMap,
-    ) -> Option<NextServices> {
-        StaticSa::load_all(file, self.switch.cores().len()).ok()?;
-        let next_inventory = self.plan_all(cluster, file, objects.values()).ok()?.plan.next;
-        let closed_specs = self.model().services.keys().filter_map(|name| {
-            let spec = next_inventory.objects().services.get(name).map(|service| &*service.spec);
-            spec.is_none_or(|spec| self.switch.loses_ports(spec))
-                .then(|| (name.clone(), spec.cloned()))
-        });
-        Some(closed_specs.collect())
-    }
-
-    /// Applies a reloaded configuration file together with the run-time `objects`. Returns the
-    /// changes and the skipped objects.
-    pub(crate) fn apply_config(
-        &mut self,
-        cluster: &mut impl ClusterHooks,
-        file: Configuration,
-        objects: ObjectMap,
-    ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
-        let static_sas = StaticSa::load_all(&file, self.switch.cores().len())?;
-        self.closed_networks = CLOSED_NETWORKS.load(&self.host.state)?.unwrap_or_default();
-        let full_plan = self.plan_all(cluster, &file, objects.values())?;
-        let changes = full_plan.plan.changes.clone();
-        let old_static_sas = std::mem::replace(&mut self.switch.static_sas, static_sas);
-        self.switch.host_network.settings = file.outside.clone();
-        if let Err(error) = self.commit(cluster, full_plan.plan, &[]) {
-            self.switch.host_network.settings = self.file.outside.clone();
-            self.switch.static_sas = old_static_sas;
-            return Err(error);
-        }
-        self.switch.reapply_host_rules();
-        let result = self.switch.install_static_sas();
-        self.exit_on_error(result)?;
-        self.file = file;
-        self.prune_backend_states();
-        self.objects = objects;
-        self.validator = full_plan.validator;
-        self.skipped_objects = full_plan.skipped;
-        Ok((changes, self.skipped_objects.clone()))
     }
 
     /// Requests a shutdown if a worker has exited or is unresponsive. The change is already stored,

@@ -1,44 +1,42 @@
-//! Reloading the configuration file, with notifications to systemd.
+//! Reloads of the configuration file: their preview, their application and their rollback.
+//!
+//! All three make one plan and one [report](Reloaded) of it, so a preview cannot differ from the
+//! reload that follows.
+
+mod changes;
+mod costs;
+mod file_status;
+mod refusals;
+mod report;
+mod rollback;
+
+use std::time::Duration;
 
 use base::systemd::tell_systemd;
 use base::unix_socket::access::AllowedClients;
 use base::unix_socket::grant_read_only_access;
 use config::{Configuration, HostConfig};
 use model::check::unresolved_references;
-use model::objects::Change;
 use sd_notify::NotifyState;
-use serde::{Deserialize, Serialize};
 use switch::{Switch, SwitchError};
 
+use crate::reconcile::FilePlan;
 use crate::{Daemon, Error};
+pub use file_status::{FileState, FileStatus};
+pub use report::{Action, Cost, CostKind, ObjectChange, ObjectKind, Reloaded};
+pub(crate) use rollback::Rollback;
 
-/// Reloads the configuration file, and notifies systemd before and after. An invalid file
-/// changes nothing.
-pub fn reload(daemon: &mut Daemon) -> Result<Reloaded, Error> {
+/// The longest time that a reload can await its confirmation.
+pub const MAX_CONFIRM_TIMEOUT: Duration = Duration::from_hours(24);
+
+/// Calls `reload`, and notifies systemd before and after.
+pub(crate) fn notifying_systemd<T>(reload: impl FnOnce() -> T) -> T {
     if let Ok(now) = NotifyState::monotonic_usec_now() {
         tell_systemd(&[NotifyState::Reloading, now]);
     }
-    let reloaded = daemon.reload();
+    let result = reload();
     tell_systemd(&[NotifyState::Ready]);
-    reloaded
-}
-
-/// The result of reloading the configuration file.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Reloaded {
-    /// Number of networks, endpoints, peers, remotes and services that were added.
-    pub added: usize,
-    /// Number of objects that were modified in place, keeping their devices or identity.
-    pub changed: usize,
-    /// Number of objects that were removed.
-    pub removed: usize,
-    /// One message for each object created at run time that is inactive with the new file.
-    pub left_out: Vec<String>,
-    /// Keys of `[host]` whose new values take effect after a restart.
-    pub needs_restart: Vec<String>,
-    /// One message for each device or name that the file refers to and that does not exist yet.
-    #[serde(default)]
-    pub waiting: Vec<String>,
+    result
 }
 
 /// Applies the keys of `[host]` that need no restart.
@@ -54,25 +52,74 @@ pub(crate) fn apply_host_keys(switch: &mut Switch, host: &HostConfig) -> Result<
 }
 
 impl Daemon {
+    /// What [`Self::reload`] would do, or why it would fail. Nothing changes.
+    pub fn preview_reload(&self) -> Result<Reloaded, Error> {
+        let planned = self.plan_reload(Configuration::load(&self.config_path)?)?;
+        let waiting = unresolved_references(planned.model());
+        let confirm_seconds = self.rollback.seconds_left();
+        Ok(Reloaded { waiting, confirm_seconds, ..self.report(&planned) })
+    }
+
     /// Reloads the configuration file. An invalid file changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
+        self.reload_with(None)
+    }
+
+    /// Like [`Self::reload`]. With a `timeout`, the previous configuration returns unless
+    /// [`Self::confirm_reload`] is called within that time. Without, a running timer goes on.
+    pub fn reload_with(&mut self, timeout: Option<Duration>) -> Result<Reloaded, Error> {
         let file = Configuration::load(&self.config_path)?;
+        self.rollback.check_state_directory(&file, timeout)?;
+        let planned = self.plan_reload(file)?;
+        // The timer is stored first, so that no crash leaves the new file without it.
+        let replaced = self.rollback.arm(&self.local, &planned, timeout)?;
+        let result = self.apply_file(planned);
+        match (&result, replaced) {
+            // The change is stored, and the next start applies it.
+            (Ok(_) | Err(Error::Switch(_)), Some(_)) => {}
+            (Err(_), Some(replaced)) => self.rollback.reset_to(replaced),
+            (Err(_), None) => {}
+            (Ok(_), None) => {
+                self.rollback.forget_or_log();
+                self.local.prune_backend_states();
+            }
+        }
+        let confirm_seconds = self.rollback.seconds_left();
+        let reloaded = Reloaded { confirm_seconds, ..result? };
+        let Reloaded { added, changed, removed, .. } = reloaded;
+        tracing::info!(added, changed, removed, confirm_seconds, "reloaded");
+        Ok(reloaded)
+    }
+
+    /// Plans a new version of the file, unless that is refused.
+    pub(crate) fn plan_reload(&self, file: Configuration) -> Result<FilePlan, Error> {
         self.check_floating_of_file(&file)?;
-        let (host, key_exchange_port) = (file.host.clone(), file.encryption.port);
+        let objects = self.cluster.objects_to_keep(&self.local, &file);
+        let planned = self.local.plan_file(&self.cluster.state, file, objects)?;
+        self.refuse_disconnections(&planned)?;
+        self.refuse_lan_subnets(&planned.file.peers, planned.model())?;
+        Ok(planned)
+    }
+
+    fn report(&self, planned: &FilePlan) -> Reloaded {
+        Reloaded {
+            left_out: planned.skipped().iter().map(ToString::to_string).collect(),
+            needs_restart: self.local.host().keys_needing_restart(&planned.file.host),
+            ..Reloaded::of(changes::between(&self.local, planned))
+        }
+    }
+
+    fn apply_file(&mut self, planned: FilePlan) -> Result<Reloaded, Error> {
+        let reloaded = self.report(&planned);
+        let (host, key_exchange_port) = (planned.file.host.clone(), planned.file.encryption.port);
         let Self { local, cluster, .. } = self;
-        let objects = cluster.objects_to_keep(local, &file);
-        let (changes, skipped) = local.apply_config(&mut cluster.state, file, objects)?;
+        local.apply_file(&mut cluster.state, planned)?;
         grant_read_only_access(&AllowedClients::of_host(&host.viewers), &local.host().api);
         let result = apply_host_keys(&mut local.switch, &host);
         local.exit_on_error(result)?;
         local.switch.set_key_exchange_port(key_exchange_port);
         // A start leaves the host's routes and rules to its first plan.
         local.switch.route_swarm_subnets(host.route_swarm_subnets);
-        let reloaded = Reloaded {
-            left_out: skipped.iter().map(ToString::to_string).collect(),
-            needs_restart: local.host().keys_needing_restart(&host),
-            ..count_changes(&changes)
-        };
         cluster.on_objects_replaced(local);
         cluster.resync(local);
         local.update_key_peers();
@@ -81,38 +128,10 @@ impl Daemon {
         for key in &reloaded.needs_restart {
             tracing::warn!(key, "the new value takes effect after a restart");
         }
-        let Reloaded { added, changed, removed, .. } = reloaded;
-        tracing::info!(added, changed, removed, "reloaded");
         let ports = local.switch.ports.iter().filter_map(|(_, port)| {
             Some(format!("{} is waiting for its device: {}", port.name(), port.reason()?))
         });
-        let pending_notes = ports.chain(unresolved_references(local.model())).collect();
-        Ok(Reloaded { waiting: pending_notes, ..reloaded })
+        let waiting = ports.chain(unresolved_references(local.model())).collect();
+        Ok(Reloaded { waiting, ..reloaded })
     }
-}
-
-fn count_changes(changes: &[Change]) -> Reloaded {
-    let mut counts = Reloaded::default();
-    for change in changes.iter().filter(|change| !change.affects_host_port()) {
-        match change {
-            Change::NetworkAdded(_)
-            | Change::EndpointAdded(_)
-            | Change::PeerAdded(_)
-            | Change::RemoteAdded(_)
-            | Change::ServiceAdded(_) => counts.added += 1,
-            Change::NetworkRemoved(_)
-            | Change::EndpointRemoved(_)
-            | Change::PeerRemoved(_)
-            | Change::RemoteRemoved(_)
-            | Change::ServiceRemoved(_) => counts.removed += 1,
-            Change::NetworkChanged { .. }
-            | Change::EndpointChanged { .. }
-            | Change::PeerChanged { .. }
-            | Change::RemoteChanged { .. }
-            | Change::ServiceChanged { .. } => counts.changed += 1,
-            // The underlay is not counted, and uplinks are added and removed with their networks.
-            _ => {}
-        }
-    }
-    counts
 }

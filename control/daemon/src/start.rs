@@ -21,6 +21,7 @@ use crate::cluster::ClusterSync;
 use crate::handoff::HandoffState;
 use crate::keys::{KeyExchange, PreviousSas};
 use crate::reconcile::LocalState;
+use crate::reload::Rollback;
 use crate::{Daemon, Error};
 
 impl Daemon {
@@ -72,7 +73,7 @@ impl Daemon {
         inherited: HandoffState,
         files: &mut FdList,
     ) -> Result<Self, Error> {
-        let mut config = load_config(path)?;
+        let (rollback, mut config) = Rollback::load(load_config(path)?)?;
         if let Some(settings) = inherited.settings {
             settings.apply_to(&mut config.host);
         }
@@ -144,6 +145,7 @@ impl Daemon {
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
         local.switch.restore_failing_backends(&inherited.failing).map_err(Error::Switch)?;
+        rollback.store_or_log();
         let config_path = path.to_owned();
         let path_probes = Default::default();
         Ok(Self {
@@ -155,6 +157,7 @@ impl Daemon {
             floating: crate::floating::Floating::restore(&state_dir),
             drain: crate::drain::Drain::restore(&state_dir)?,
             path_probes,
+            rollback,
             logged_override: None,
             has_handed_over: false,
             network_names: Default::default(),

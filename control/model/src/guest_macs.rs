@@ -42,6 +42,17 @@ impl GuestMacs {
         );
     }
 
+    /// The records that `next` lacks, or has in another form.
+    pub(crate) fn lost_in(mut self, next: &Self) -> Self {
+        self.0.retain(|name, record| next.0.get(name) != Some(record));
+        self
+    }
+
+    /// Adds the records of `other`, which take precedence.
+    pub fn extend(&mut self, other: &Self) {
+        self.0.extend(other.0.clone());
+    }
+
     /// The address that a port keeps. Another `address` in the same network gives a new default.
     pub(crate) fn kept_by(&self, port: &PortConfig) -> Option<MacAddr> {
         let record = self.0.get(&port.name).filter(|_| port.is_guest)?;

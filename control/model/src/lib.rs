@@ -84,6 +84,7 @@ pub use lan_services::{ExternalPath, Handover, LanState, NoPath, ResolvedHop};
 pub use overlay::{Link, MacKey, Remote, Underlay, VniRecord};
 pub use plan::error::PlanError;
 pub use plan::inventory::{Inventory, Retired};
+pub use plan::lost_allocations::LostAllocations;
 pub use plan::published::{ListenerKey, PublishedRecord};
 pub use routed_links::{LinkPeer, RoutedLink};
 pub use service::{

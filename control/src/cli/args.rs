@@ -139,14 +139,14 @@ pub(super) enum Command {
     /// delays traffic: frames that do not fit in the buffer are counted in the file's statistics.
     /// Only one capture can run at a time.
     Capture(Capture),
-    /// Reload the configuration file. Unchanged objects lose no packets.
+    /// Reload the configuration file, or preview that. Unchanged objects lose no packets.
     ///
-    /// An invalid file is reported as by `heddle check` and changes nothing.
-    Reload {
-        /// Print the changes as JSON.
-        #[arg(long)]
-        json: bool,
-    },
+    /// Prints each object that is added (+), changed (~), replaced (-/+) or removed (-), with its
+    /// keys and what the change costs (!). An invalid file is reported as by `heddle check` and
+    /// changes nothing. Nor does a file that would disconnect an object created at run time.
+    Reload(super::reload::Options),
+    /// Keep the configuration of `heddle reload --confirm`.
+    Confirm,
     /// Take this host out of service, and wait for its connections.
     ///
     /// Its floating addresses and its VIPs with failover move to other hosts, its routes for VIPs are

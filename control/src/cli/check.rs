@@ -6,6 +6,8 @@ use std::path::Path;
 use config::Configuration;
 use keys::identity::{self, Identity};
 use model::check::{Warning, check_file, file_warnings};
+use model::objects::Model;
+use switch::connected_lans::subnet_flaw;
 use switch::sa::static_keys::StaticSa;
 
 use super::Failure;
@@ -17,10 +19,18 @@ pub(super) fn check(path: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::wrong(error.to_string()))?;
     let mut warnings = file_warnings(&file, &summary.model);
     warnings.extend(own_fingerprint(&file));
+    warnings.extend(lan_subnet(&file, &summary.model));
     let mut text = summary.to_string();
     text.extend(warnings.iter().map(|warning| format!("\n{warning}\n")));
     text.extend(file.retired_lines().iter().map(|note| format!("\nnote: {note}\n")));
     Ok(text)
+}
+
+/// Finds a peer's subnet in one of this host's LANs. It is no error, since the file may be another
+/// host's.
+fn lan_subnet(config: &Configuration, model: &Model) -> Option<Warning> {
+    let (peer, flaw) = subnet_flaw(&config.peers, &Model::default(), model)?;
+    Some(Warning::new("peer", &peer.name, format!("a reload refuses {}", flaw.found), flaw.advice))
 }
 
 /// Finds a peer that has this host's fingerprint. It creates no identity.

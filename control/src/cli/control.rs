@@ -1,23 +1,13 @@
-//! `heddle reload` and `upgrade`: API requests that control the daemon process.
+//! `heddle upgrade`: asks the daemon for a hot restart.
 
 use std::path::{PathBuf, absolute};
 
 use client::Client;
-use daemon::Reloaded;
 use daemon::hot_restart::{self, Report};
 use hyper::Method;
 use serde_json::json;
 
 use super::{Failure, print, print_json};
-
-pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
-    let body = client.call(Method::POST, "/v1/reload", None)?;
-    if json {
-        return print_json(&body);
-    }
-    let reloaded: Reloaded = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
-    print(reload_summary(&reloaded))
-}
 
 pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> Result<(), Failure> {
     // Make the path absolute, because the daemon may have another working directory.
@@ -49,31 +39,4 @@ fn upgrade_summary(report: &Report) -> String {
     );
     let notes = report.anew.iter().map(|message| format!("note: {message}"));
     [headline].into_iter().chain(notes).collect::<Vec<_>>().join("\n")
-}
-
-fn reload_summary(reloaded: &Reloaded) -> String {
-    let Reloaded { added, changed, removed, left_out, needs_restart, waiting } = reloaded;
-    let mut lines = vec![format!("reloaded: {added} added, {changed} changed, {removed} removed")];
-    lines.extend(left_out.iter().chain(waiting).map(|message| format!("note: {message}")));
-    let restart_keys = needs_restart.iter();
-    lines.extend(restart_keys.map(|key| format!("note: `{key}` takes effect after a restart")));
-    lines.join("\n")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reload_summary_lists_counts_and_keys_that_need_restart() {
-        let reloaded = Reloaded {
-            added: 2,
-            removed: 1,
-            needs_restart: vec!["host.memory".to_owned()],
-            ..Reloaded::default()
-        };
-        let expected = "reloaded: 2 added, 0 changed, 1 removed\n\
-                        note: `host.memory` takes effect after a restart";
-        assert_eq!(reload_summary(&reloaded), expected);
-    }
 }

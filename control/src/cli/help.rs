@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Generate traffic, and measure a network", &["gen", "perf"]),
     (
         "Operate the daemon",
-        &["reload", "drain", "activate", "upgrade", "stop", "uninstall", "fingerprint"],
+        &["reload", "confirm", "drain", "activate", "upgrade", "stop", "uninstall", "fingerprint"],
     ),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
     ("Develop and package", &["schema", "completions", "man"]),

@@ -25,6 +25,7 @@ mod observe;
 mod output;
 mod perf;
 mod policy;
+mod reload;
 mod replay;
 mod rfc2544;
 mod search;
@@ -147,7 +148,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Policy(command) => observe::run_policy(&connect()?, &command),
         Command::Explain(options) => explain::run(connect, options),
         Command::Capture(options) => capture::run(&connect()?, &options),
-        Command::Reload { json } => control::reload(&connect()?, json),
+        Command::Reload(options) => reload::run(&connect()?, &options),
+        Command::Confirm => reload::confirm(&connect()?),
         Command::Drain { timeout } => drain::drain(&connect()?, timeout.duration()),
         Command::Activate => drain::activate(&connect()?),
         Command::Stop { detach, config } => stop::run(&arguments.api, detach, config.as_deref()),

@@ -147,6 +147,7 @@ impl EventLoop {
             let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
             let election_due = daemon.borrow().next_election_step().map(Instant::from_std);
+            let rollback_due = daemon.borrow().next_rollback().map(Instant::from_std);
             tokio::select! {
                 mode = shutdown.requested(), if stop.is_none() => {
                     if mode == ShutdownMode::Failed {
@@ -161,7 +162,10 @@ impl EventLoop {
                 () = sleep_until(election_due.unwrap_or(snooped_at)), if election_due.is_some() => {
                     daemon.borrow_mut().maintain_lans()?;
                 }
-                _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon)))),
+                _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon, None)))),
+                () = sleep_until(rollback_due.unwrap_or(snooped_at)), if rollback_due.is_some() && stop.is_none() => {
+                    drop(spawn_local(log_rollback_error(graceful::roll_back(&daemon))));
+                }
                 () = pacing.change_signal.notified() => pacing.postpone_idle(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().reconcile_devices()?,
                 _ = housekeeping.tick() => {
@@ -240,6 +244,12 @@ fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator
 async fn log_reload_error(reload: graceful::Pending<Reloaded>) {
     if let Ok(Some(Err(error))) = reload.await {
         tracing::error!("reload failed, configuration unchanged: {error}");
+    }
+}
+
+async fn log_rollback_error(rollback: graceful::Pending<()>) {
+    if let Ok(Some(Err(error))) = rollback.await {
+        tracing::error!("cannot roll the unconfirmed reload back, and will try again: {error}");
     }
 }
 

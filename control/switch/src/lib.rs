@@ -33,6 +33,7 @@ pub mod access;
 pub mod adjacency;
 mod apply;
 pub mod compile;
+pub mod connected_lans;
 pub mod cores;
 mod devices;
 mod error;

@@ -190,7 +190,20 @@ fn process_routes() -> Vec<Operation> {
             .errors(&[404, 409, 503]),
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
+            .errors(&[400, 409, 422, 500]),
+        Operation::new("get", "/v1/reload/preview", "Get what a reload would change.")
+            .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),
+        Operation::new(
+            "post",
+            "/v1/reload/trial",
+            "Reload, and roll back unless confirmed in time.",
+        )
+        .body(request::<crate::reload::Trial>())
+        .returns(response::<Reloaded>())
+        .errors(&[409, 422, 500]),
+        Operation::new("post", "/v1/reload/confirm", "Keep the reload that awaits a confirmation.")
+            .errors(&[409, 500]),
         Operation::new(
             "get",
             "/v1/drain",

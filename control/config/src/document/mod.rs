@@ -117,6 +117,20 @@ impl Node {
         Self { span: 0..0, value }
     }
 
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        match &self.value {
+            Value::Integer(Some(number), _) => (*number).into(),
+            Value::Text(text) | Value::Integer(None, text) | Value::Other(_, text) => {
+                text.as_str().into()
+            }
+            Value::Boolean(value) => (*value).into(),
+            Value::List(items) => items.iter().map(Self::to_json).collect(),
+            Value::Table(entries) => {
+                entries.iter().map(|entry| (&*entry.key, entry.node.to_json())).collect()
+            }
+        }
+    }
+
     pub(crate) fn as_str(&self) -> Option<&str> {
         match &self.value {
             Value::Text(text) => Some(text),

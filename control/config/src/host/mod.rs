@@ -224,6 +224,11 @@ impl HostConfig {
         HostKeys::needing_restart(self, new).iter().map(|key| format!("host.{key}")).collect()
     }
 
+    /// Whether a key, such as `memory`, takes effect only after a restart.
+    pub fn needs_restart(key: &str) -> bool {
+        HOST.keys.iter().any(|spec| spec.name == key && spec.needs_restart)
+    }
+
     pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
         let host = Self {
             name: fields.explicit(HostKeys::name),

@@ -1,6 +1,7 @@
 //! Descriptions of configuration tables and keys, independent of their Rust types. Error messages,
 //! the JSON schema, `heddle.toml(5)` and the manual's key tables are generated from them.
 
+pub(crate) mod changes;
 pub(crate) mod shape;
 mod suggest;
 

@@ -40,6 +40,7 @@ pub fn hand_over(
     binary: Option<PathBuf>,
 ) -> Result<Report, Error> {
     let started = Instant::now();
+    daemon.refuse_disconnecting_edit()?;
     let mut new_process = NewProcess::start(binary)?;
     let version = new_process.receive_hello()?;
     let pid = new_process.child.id();

@@ -1,6 +1,7 @@
 //! The steps that every change goes through: plan it, store its records, then apply it to the
 //! switch.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use base::clock::since_epoch;
@@ -39,13 +40,20 @@ impl LocalState {
         file: &Configuration,
         objects: impl Iterator<Item = &'o Stored>,
     ) -> Result<FullPlan, Error> {
-        let is_skipped = |object: &Stored| {
-            let mut skipped = self.skipped_objects.iter();
-            skipped.any(
-                |entry| matches!(entry, Skipped::Unallocated { object: old, .. } if old == object),
-            )
-        };
-        self.plan_or_skip(cluster, file, objects.cloned().collect(), is_skipped)
+        let may_skip = |object: &Stored| self.is_unallocated(object);
+        self.plan_or_skip(
+            cluster,
+            file,
+            &self.closed_networks,
+            objects.cloned().collect(),
+            may_skip,
+        )
+    }
+
+    /// Whether an object is currently skipped for lack of resources.
+    pub(super) fn is_unallocated(&self, object: &Stored) -> bool {
+        let mut skipped = self.skipped_objects.iter();
+        skipped.any(|it| matches!(it, Skipped::Unallocated { object: old, .. } if old == object))
     }
 
     /// Plans a configuration file together with `objects`. If an object cannot get its resources,
@@ -54,6 +62,7 @@ impl LocalState {
         &self,
         cluster: &impl ClusterHooks,
         file: &Configuration,
+        closed_networks: &BTreeSet<String>,
         mut objects: Vec<Stored>,
         may_skip: impl Fn(&Stored) -> bool,
     ) -> Result<FullPlan, Error> {
@@ -62,6 +71,7 @@ impl LocalState {
         loop {
             let (mut desired, mut skipped) =
                 Desired::build(file, &objects, &self.guest_states, None);
+            desired.close_networks(closed_networks.clone());
             let errors = match self.plan(cluster, file, &mut desired, &mut skipped) {
                 Ok(plan) => {
                     skipped.append(&mut unplaced_objects);
@@ -98,6 +108,7 @@ impl LocalState {
         let file = &*self.with_underlay(&self.file);
         let (mut desired, mut skipped) =
             Desired::build(file, objects, &self.guest_states, Some(&self.validator));
+        desired.close_networks(self.closed_networks.clone());
         let plan = self.plan(cluster, file, &mut desired, &mut skipped).ok()?;
         let is_complete = skipped.iter().chain(&self.skipped_objects).all(Skipped::is_overridden);
         if !is_complete || self.switch.inventory.invalidates_remotes(&plan) {
@@ -117,7 +128,6 @@ impl LocalState {
         desired.assign_vnis(&cluster.assigned_vnis());
         desired.set_resolved_names(self.peer_names.resolved.clone());
         self.backend_states.apply(file, desired);
-        desired.close_networks(self.closed_networks.clone());
         desired.keep_guest_macs(self.guest_macs.clone());
         desired.add_host_links(&file.outside, skipped);
         let plan = self.switch.plan_all(desired)?;

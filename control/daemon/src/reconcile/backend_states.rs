@@ -94,7 +94,7 @@ impl LocalState {
     }
 
     /// Forgets the states that the file has replaced.
-    pub(super) fn prune_backend_states(&mut self) {
+    pub(crate) fn prune_backend_states(&mut self) {
         let count = self.backend_states.0.len();
         self.backend_states.0.retain(|entry| entry.backend(&self.file).is_some());
         if self.backend_states.0.len() < count

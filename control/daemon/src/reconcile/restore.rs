@@ -87,7 +87,7 @@ impl LocalState {
             self.switch.restore_lan_state(&self.file.host.state);
             cluster.assign_address_blocks(&mut self.switch.inventory);
             let objects = self.objects.values().cloned().collect();
-            match self.plan_or_skip(cluster, &self.file, objects, |_| true) {
+            match self.plan_or_skip(cluster, &self.file, &self.closed_networks, objects, |_| true) {
                 Err(Error::Plan(errors)) => {
                     let old_counts = (leases.len(), published.len());
                     leases.retain(|lease| !errors.iter().any(|e| is_lease_conflict(e, lease)));

@@ -248,6 +248,13 @@ impl Ipam {
         }
     }
 
+    /// Leases an address to `owner`, whoever has it. The next full plan must follow, which checks
+    /// it against the network's subnets.
+    pub(crate) fn reinstate(&mut self, network: &str, address: IpAddr, owner: &str) -> Record {
+        let state = Arc::make_mut(self.networks.entry(network.to_owned()).or_default());
+        state.add_lease(network, address, owner)
+    }
+
     /// Leases a specific address to `owner`. Only its last owner can claim a quarantined address.
     pub fn claim(
         &mut self,

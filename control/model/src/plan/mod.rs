@@ -10,6 +10,7 @@ mod guests;
 mod handoff;
 pub(crate) mod inventory;
 mod leases;
+pub(crate) mod lost_allocations;
 mod overlay;
 mod planner;
 pub(crate) mod published;

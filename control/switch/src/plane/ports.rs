@@ -245,11 +245,7 @@ impl Ports {
         endpoint: &Endpoint,
     ) -> Result<(), WorkerError> {
         let name = &endpoint.spec.name;
-        let successor =
-            next.endpoints.get(name).filter(|new| new.spec.is_guest || new.spec.is_host());
-        let next_key = successor.and_then(|new| spec_in(instance, next, new)?.queue_key());
-        let is_moving =
-            |_: &_, port: &mut Port| next_key.is_some() && port.spec.queue_key() == next_key;
+        let is_moving = |_: &_, port: &mut Port| super::effects::keeps_device(instance, next, port);
         let moving = self.ports.extract_if(endpoint.id..=endpoint.id, is_moving).next();
         let Some((_, mut port)) = moving else { return self.detach(plane, endpoint.id) };
         self.moving_sessions.extend(port.session.take().map(|session| (name.clone(), session)));

@@ -120,7 +120,7 @@ impl Port {
             // working, so there is nothing to do.
             return Ok(());
         }
-        if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
+        if self.must_reopen(&old_spec, &self.spec) {
             if self.open_generation().is_none() {
                 return self.retry(plane);
             }
@@ -134,6 +134,11 @@ impl Port {
         self.reconfigure(plane);
         self.check_mtu();
         Ok(())
+    }
+
+    /// Whether a change of the port's spec from `old` to `new` closes its queues.
+    pub(in crate::plane) fn must_reopen(&self, old: &PortSpec, new: &PortSpec) -> bool {
+        old.needs_reopening(new) || must_leave_af_xdp(self, old, new)
     }
 
     /// Closes or rebinds the port after changes of its device or namespace.
@@ -339,14 +344,14 @@ impl Port {
 
 /// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a card has got its first
 /// veth or TAP to exchange frames with, or an underlay that passes VXLAN to the kernel now needs direct server return.
-fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
+fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec, new_spec: &PortSpec) -> bool {
     let prefers_offload =
         |spec: &PortSpec| spec.frame_match().is_some_and(|frames| frames.prefers_offload());
     let is_auto_xdp =
         |backend: &&IoBackend| backend.is_xdp() && *backend.reason() == BackendReason::Hardware;
-    let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
+    let has_direct_return = new_spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
     port.backend().filter(is_auto_xdp).is_some_and(|backend| {
-        prefers_offload(&port.spec) && !prefers_offload(old_spec)
+        prefers_offload(new_spec) && !prefers_offload(old_spec)
             || backend.has_kernel_vxlan() && has_direct_return
     })
 }

@@ -1,0 +1,62 @@
+//! Refuses the reloads that would disconnect objects which the file does not mention.
+
+use model::objects::Model;
+use model::{Origin, Skipped, Stored};
+
+use crate::error::MAX_LISTED_USERS;
+use crate::kind::{self, Kind};
+use crate::reconcile::FilePlan;
+use crate::{Daemon, Error};
+
+impl Daemon {
+    /// Fails if a plan leaves out a run-time object that is applied. The cluster's objects are
+    /// exempt, since the user cannot remove them here.
+    pub(super) fn refuse_disconnections(&self, planned: &FilePlan) -> Result<(), Error> {
+        let (current, next) = (self.local.model(), planned.model());
+        let mut conflicts = planned.skipped().iter().filter_map(|skipped| match skipped {
+            Skipped::Clash { name, problem } => Some((name, problem)),
+            _ => None,
+        });
+        if conflicts.clone().next().is_none() {
+            return Ok(());
+        }
+        let objects = self.local.objects().iter().filter(|((kind, key), object)| {
+            let is_of_cluster =
+                kind::is_cluster_key(key) || *kind == Kind::Peer && self.cluster.owns_peer(key);
+            !is_of_cluster && origin(current, object) == Some(Origin::Api)
+        });
+        let lost = objects.map(|(_, object)| object).filter(|it| origin(next, it).is_none());
+        let lost = Vec::from_iter(lost);
+        if let Some(error) = used_object(&lost, planned) {
+            return Err(error);
+        }
+        let conflict = conflicts.find_map(|(name, problem)| {
+            let kind = Kind::of_object(lost.iter().find(|object| object.name() == name)?);
+            Some(Error::Disconnects { kind, name: name.clone(), problem: problem.clone() })
+        });
+        conflict.map_or(Ok(()), Err)
+    }
+}
+
+/// The error for a network or a peer that the file no longer has, and that `lost` objects use.
+fn used_object(lost: &[&Stored], planned: &FilePlan) -> Option<Error> {
+    let references =
+        [(Kind::Network, "network"), (Kind::Network, "backend_network"), (Kind::Peer, "peer")];
+    references.into_iter().find_map(|(kind, key)| {
+        let is_lost = |name| lost.iter().any(|it| Kind::of_object(it) == kind && it.name() == name);
+        let mut names = lost.iter().filter_map(|object| object.body()[key].as_str());
+        let name =
+            names.find(|name| kind.origin(planned.model(), name).is_none() && !is_lost(*name))?;
+        let users = lost.iter().filter(|object| object.body()[key] == name).take(MAX_LISTED_USERS);
+        let users = users.map(|user| format!("{} `{}`", Kind::of_object(user), user.name()));
+        Some(Error::InUse { kind, name: name.to_owned(), users: users.collect() })
+    })
+}
+
+/// Who defines a stored object in `model`; `None` if the model lacks it.
+fn origin(model: &Model, object: &Stored) -> Option<Origin> {
+    match object {
+        Stored::Remote(body) => kind::find_remote(model, body).map(|remote| remote.origin),
+        _ => Kind::of_object(object).origin(model, object.name()),
+    }
+}
