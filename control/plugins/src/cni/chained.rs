@@ -70,7 +70,7 @@ async fn follow(api: &Path) -> io::Result<()> {
             readiness = monitor.readable() => readiness?.clear_ready(),
             () = timer, if next_check.is_some() => {}
         }
-        events = monitor.get_mut().take();
+        events = monitor.get_mut().take().links;
     }
 }
 

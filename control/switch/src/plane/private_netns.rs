@@ -259,7 +259,7 @@ fn poll_monitor(
     open: impl FnOnce() -> Result<Monitor, PortResourcesError>,
 ) -> LinkEvents {
     match &mut *monitor.borrow_mut() {
-        Some(monitor) => monitor.take(),
+        Some(monitor) => monitor.take().links,
         none => {
             *none = open().ok();
             LinkEvents::OfAny

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
 };
@@ -144,6 +144,27 @@ impl Netlink {
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelAddress(address_message(index, address));
         self.remove_if_present("remove an address from", index, request, &[Errno::ADDRNOTAVAIL])
+    }
+
+    /// Adds the route to the `subnet` of a device's `address` as the kernel does with a new address
+    /// (`fib_magic`, `addrconf_prefix_route`), so that the kernel removes it with the address.
+    pub fn add_prefix_route(
+        &mut self,
+        index: u32,
+        subnet: Prefix,
+        address: IpAddr,
+    ) -> Result<(), Error> {
+        /// `IP6_RT_PRIO_ADDRCONF`.
+        const IPV6_METRIC: u32 = 256;
+        let mut route = route_message(subnet, None, index);
+        route.header.protocol = RouteProtocol::Kernel;
+        route.attributes.push(match address {
+            IpAddr::V4(_) => RouteAttribute::PrefSource(address.into()),
+            IpAddr::V6(_) => RouteAttribute::Priority(IPV6_METRIC),
+        });
+        let (request, flags) = (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_APPEND);
+        let result = self.modify_device("add a route through", index, request, flags);
+        super::ignore_errnos(&[Errno::EXIST], result)
     }
 
     /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.

@@ -12,13 +12,14 @@ use super::raw::{Attributes, RawMessage, attribute};
 /// The length of `struct nlmsghdr`.
 const NETLINK_HEADER_LEN: usize = 16;
 /// The attributes of a link that heddle reads. The others make up nine tenths of a message.
-const LINK_ATTRIBUTES: [u16; 13] = [
+const LINK_ATTRIBUTES: [u16; 14] = [
     libc::IFLA_ADDRESS,
     libc::IFLA_IFNAME,
     libc::IFLA_MTU,
     libc::IFLA_LINK,
     libc::IFLA_QDISC,
     libc::IFLA_MASTER,
+    libc::IFLA_GROUP,
     libc::IFLA_LINKINFO,
     libc::IFLA_IFALIAS,
     libc::IFLA_STATS64,

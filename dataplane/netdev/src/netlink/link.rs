@@ -13,8 +13,11 @@ use wire::big_tcp;
 use wire::ids::MacAddr;
 use wire::vlan::Vid;
 
-use super::{Context, Error, Netlink};
+use super::{Context, Error, Netlink, ignore_errnos};
 use crate::netns_handle::Netns;
+
+/// [`Netlink::delete_all`] takes the first unused group from here, far above those of administrators.
+const FIRST_DELETION_GROUP: u32 = 0x6865_de00;
 
 /// A snapshot of a network device's attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -54,6 +57,8 @@ pub struct Link {
     pub vlan: Option<Vid>,
     /// Whether it is a bridge with VLAN filtering.
     pub filters_vlans: bool,
+    /// Its group (`IFLA_GROUP`); 0 by default.
+    pub group: u32,
 }
 
 /// A device's counts of outgoing packets.
@@ -270,6 +275,29 @@ impl Netlink {
         self.modify_device("delete", index, DelLink(link_message(index, vec![])), 0)
     }
 
+    /// Deletes the devices that `is_selected` accepts. The kernel waits about 20 ms for RCU grace
+    /// periods in each request, so several devices are deleted as one group.
+    ///
+    /// # Errors
+    /// `EOPNOTSUPP` for hardware.
+    pub fn delete_all(&mut self, is_selected: impl Fn(&Link) -> bool) -> Result<(), Error> {
+        let mut links = self.links()?;
+        let mut group = FIRST_DELETION_GROUP;
+        while links.iter().any(|link| link.group == group) {
+            group += 1;
+        }
+        links.retain(is_selected);
+        if links.len() < 2 {
+            return links.iter().try_for_each(|link| self.delete(link.index));
+        }
+        for link in &links {
+            ignore_errnos(&[Errno::NODEV], self.set_group(link.index, group))?;
+        }
+        let request = DelLink(link_message(0, vec![LinkAttribute::Group(group)]));
+        let context = Context { operation: "delete", device: "a group of devices" };
+        ignore_errnos(&[Errno::NODEV], self.modify(context, request, 0))
+    }
+
     /// Creates a veth pair: `name` here, and `peer` here or in `peer_netns`, each with `queues`
     /// receive and transmit queues.
     ///
@@ -450,6 +478,7 @@ fn parse_link(message: LinkMessage) -> Link {
             LinkAttribute::Qdisc(name) => link.discipline = Some(name),
             LinkAttribute::NumRxQueues(queues) => link.rx_queues = queues,
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
+            LinkAttribute::Group(group) => link.group = group,
             LinkAttribute::Controller(index) => link.master = Some(index),
             LinkAttribute::Link(index) if is_same_netns => link.lower = Some(index),
             LinkAttribute::LinkInfo(infos) => {
@@ -555,6 +584,21 @@ mod tests {
             assert_eq!(nl.expect_link("eth0").master, None);
             let names: Vec<_> = nl.links().unwrap().into_iter().map(|l| l.name).collect();
             assert!(["lo", "br0", "eth0", "b0"].iter().all(|n| names.iter().any(|m| m == n)));
+        });
+    }
+
+    #[test]
+    fn deleting_several_devices_leaves_the_others_whatever_their_group_is() {
+        crate::require_root!();
+        TempNetns::create().with_netlink(|nl| {
+            for name in ["old0", "old1", "old2", "kept0", "kept1"] {
+                nl.add_bridge(name).unwrap();
+            }
+            let index = nl.expect_link("kept0").index;
+            nl.set_group(index, FIRST_DELETION_GROUP).unwrap();
+            nl.delete_all(|link| link.name.starts_with("old")).unwrap();
+            let bridges = nl.links().unwrap().into_iter().filter(|link| link.is_ethernet);
+            assert_eq!(Vec::from_iter(bridges.map(|link| link.name)), ["kept0", "kept1"]);
         });
     }
 

@@ -49,7 +49,7 @@ use thiserror::Error;
 
 use decode::{Message, decode_messages};
 pub use link::{Link, TransmitCounts};
-pub use monitor::{LinkEvents, Monitor};
+pub use monitor::{Events, LinkEvents, Monitor};
 pub use qdisc::NO_QUEUE;
 
 /// The timeout for one response. The kernel responds within the system call, but may wait for the

@@ -16,6 +16,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use thiserror::Error;
 
+use crate::ids::MacAddr;
 use crate::port::steering::{self, Layer};
 use crate::port::uso;
 use crate::wire::vnet::HEADER_LEN;
@@ -37,8 +38,20 @@ pub struct TapError {
 /// steering. It has no carrier yet. A new device is deleted with its queues unless it is [made
 /// persistent](set_persistent).
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
+    steer(name, open_unsteered(name, queues)?)
+}
+
+/// Like [`open`] for a new device, which gets `mac` right after it exists. udev replaces an address
+/// that the kernel has chosen, and leaves one that a program has set (`addr_assign_type`).
+pub fn create(name: &str, mac: MacAddr, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
+    let to_error = |source| TapError { device: name.to_owned(), step: "SIOCSIFHWADDR", source };
+    let first = open_queue(name)?;
+    set_mac(&first, mac).map_err(to_error)?;
+    steer(name, add_queues(name, vec![first], queues)?)
+}
+
+fn steer(name: &str, queues: Vec<OwnedFd>) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
-    let queues = open_unsteered(name, queues)?;
     let program =
         steering::load(Layer::Ethernet).map_err(to_error("loading the steering program"))?;
     if let Some((queue, program)) = queues.first().zip(program) {
@@ -51,8 +64,19 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
 /// Like [`open`], but the kernel selects queues by its own flow hash instead of heddle's steering
 /// program. That suits a TAP from which heddle only receives.
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
+    add_queues(name, Vec::new(), queues)
+}
+
+/// Opens further queues until there are `count`, and enables the offloads.
+fn add_queues(
+    name: &str,
+    mut queues: Vec<OwnedFd>,
+    count: usize,
+) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
-    let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
+    while queues.len() < count {
+        queues.push(open_queue(name)?);
+    }
     if let Some(queue) = queues.first() {
         uso::record_support(set_offloads(queue).map_err(to_error)?);
     }
@@ -171,6 +195,18 @@ fn attach_queue(queue: &OwnedFd, name: &str, flags: c_int) -> Result<(), Errno> 
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
     let result = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
     check_result(result)
+}
+
+fn set_mac(queue: &OwnedFd, mac: MacAddr) -> Result<(), Errno> {
+    let mut address = libc::sockaddr { sa_family: libc::ARPHRD_ETHER, sa_data: [0; 14] };
+    for (to, from) in address.sa_data.iter_mut().zip(mac.0) {
+        *to = c_char::from_ne_bytes([from]);
+    }
+    // SAFETY: all zeroes are a valid `ifreq`.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    request.ifr_ifru.ifru_hwaddr = address;
+    // SAFETY: SIOCSIFHWADDR reads one `ifreq`, which outlives the call.
+    check_result(unsafe { libc::ioctl(queue.as_raw_fd(), libc::SIOCSIFHWADDR, &raw const request) })
 }
 
 /// Enables checksum and segmentation offload on the TAP. Returns whether that includes UDP
