@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cluster::state::version::outdated_members;
 use switch::Switch;
-use switch::plane::monotonic;
+use switch::plane::{ProxyHandoff, monotonic};
 use switch::sa::end::SaEnd;
 
 use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
@@ -143,7 +143,13 @@ impl OldProcess {
         {
             daemon.switch_mut().import_counters(&counters);
         }
-        let has_commit = self.0.receive().is_ok();
+        let commit = self.0.receive().ok();
+        let has_commit = commit.is_some();
+        if let Some((text, mut files)) = commit {
+            // The message of version 0.6.0 is empty.
+            let proxy: ProxyHandoff = serde_json::from_slice(&text).unwrap_or_default();
+            proxy.import(&mut daemon.switch_mut().ports, &mut files);
+        }
         daemon.cluster().start_gossip();
         if has_commit {
             if let Err(error) = daemon.switch_mut().adopt_flows() {

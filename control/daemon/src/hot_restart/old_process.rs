@@ -11,7 +11,7 @@ use std::{env, io};
 use base::descriptors::FdList;
 use base::unix_socket::Socket;
 use keys::Batch;
-use switch::plane::{Plane, monotonic};
+use switch::plane::{Plane, Ports, ProxyHandoff, monotonic};
 use switch::sa::end::SaEnd;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -59,7 +59,7 @@ pub fn hand_over(
     };
     daemon.has_handed_over = true;
     daemon.cluster.state.thread.end();
-    new_process.commit();
+    new_process.commit(&daemon.switch().ports);
     let to_micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let pause_us = to_micros(pause);
     let took_ms = to_micros(started.elapsed()) / 1000;
@@ -233,10 +233,14 @@ impl NewProcess {
 
     /// Commits the upgrade, and waits until the new process has revalidated the offloaded flows;
     /// until then, a newly encrypted network could still send cleartext. The socket stays open,
-    /// because the new process detects this process's exit by its closing.
-    fn commit(mut self) {
+    /// because the new process detects this process's exit by its closing. The message carries the
+    /// proxy's connections.
+    fn commit(mut self, ports: &Ports) {
+        let mut files = FdList::default();
+        let proxy = serde_json::to_vec(&ProxyHandoff::export(ports, &mut files));
         // A send error is ignored here, because receiving the reply then fails too.
-        let _ = self.channel.send_bytes(&[]);
+        let _ = self.channel.send(&proxy.unwrap_or_default(), &files);
+        drop(files);
         if let Err(error) = self.receive_message(READY_TIMEOUT) {
             tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
         }

@@ -20,6 +20,7 @@ use thiserror::Error;
 use super::io_backend::IoBackend;
 use super::packets::{self, PacketMemory};
 use super::port::{Device, Port};
+use super::proxy::Connection;
 use super::reserved::Reservation;
 use super::session;
 use super::{Plane, Ports};
@@ -120,6 +121,33 @@ impl PlaneHandoff {
         ports.reservations.inherited_sockets =
             self.reserved_sockets.drain(..).filter_map(take_socket).collect();
         ports
+    }
+}
+
+/// The open connections of the proxy for published ports. Only one process can relay them, so they
+/// pass when the hot restart can no longer fail.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ProxyHandoff {
+    sockets: Vec<(Reservation, Vec<Connection<FdIndex>>)>,
+}
+
+impl ProxyHandoff {
+    /// Stops the proxy, and adds its connections' sockets to `files`.
+    pub fn export(ports: &Ports, files: &mut FdList) -> Self {
+        let mut export = |it: Connection| it.map_files(|file| Some(files.add(file)));
+        let sockets = ports.reservations.stop_proxy().map(|(reservation, connections)| {
+            (reservation, connections.into_iter().filter_map(&mut export).collect())
+        });
+        Self { sockets: sockets.collect() }
+    }
+
+    /// Lets this process's proxy continue them, and accept clients on the inherited sockets.
+    pub fn import(self, ports: &mut Ports, files: &mut FdList) {
+        let mut import = |it: Connection<FdIndex>| it.map_files(|index| files.take(index));
+        let sockets = self.sockets.into_iter().map(|(reservation, connections)| {
+            (reservation, connections.into_iter().filter_map(&mut import).collect())
+        });
+        ports.reservations.resume_proxy(sockets.collect());
     }
 }
 

@@ -104,7 +104,7 @@ pub(crate) use engine_device::created_name;
 pub use engine_device::remove_forgotten;
 pub use error::PlaneError;
 pub(crate) use guest_device::HOST_NETNS;
-pub use handoff::{PlaneHandoff, PlaneHandoffError, monotonic};
+pub use handoff::{PlaneHandoff, PlaneHandoffError, ProxyHandoff, monotonic};
 pub use io_backend::IoBackend;
 pub use mtu_mismatch::MtuMismatch;
 pub use offload::Unoffloaded;

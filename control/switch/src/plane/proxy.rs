@@ -1,11 +1,12 @@
 //! Userland TCP and UDP proxy for the clients of published ports that DNAT cannot serve: those at
 //! `::1` or a link-local address, and those of an IP version that the backends lack. It connects to
 //! the DNAT target as a local client would, and names its client to access rules. It has its own
-//! thread.
+//! thread. A hot restart passes its connections on.
 
 mod backends;
 mod clients;
 mod datagram;
+mod stream;
 mod upstream;
 
 use std::collections::HashMap;
@@ -19,13 +20,13 @@ use std::time::Duration;
 use base::privileges::{SandboxProfile, confine};
 use dataplane::wire::protocol;
 use rustix::io::Errno;
-use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
-use tokio::io::{Interest, copy_bidirectional_with_sizes};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use serde::{Deserialize, Serialize};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use backends::{Backends, OriginalPorts};
 pub(crate) use clients::SnatClients;
@@ -38,16 +39,11 @@ const MAX_CLIENTS: usize = 1024;
 /// The maximum number of concurrent clients of all sockets, which bounds memory and descriptors.
 /// Further clients are dropped.
 const MAX_TOTAL_CLIENTS: usize = 4096;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The TCP keepalive idle time, which keeps conntrack entries of idle connections alive.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Idle timeout of a UDP client (RFC 4787, 4.3).
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The buffer size for each direction of a connection, in bytes.
-const BUFFER_BYTES: usize = 16 << 10;
 const CLIENT_QUEUE_LEN: usize = 16;
-/// Wait after an error that is likely to recur, such as too many open files.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the control thread waits for the proxy's thread to give up a socket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Proxy {
@@ -67,8 +63,45 @@ pub(super) struct Proxy {
 pub(super) struct ProxiedSocket {
     task: AbortHandle,
     targets: watch::Sender<Vec<SocketAddr>>,
-    /// A channel that disconnects once the socket has been closed.
-    closed: blocking::Receiver<()>,
+    /// The socket is served once this has been used or dropped.
+    start: Option<oneshot::Sender<Vec<Connection>>>,
+    stop: watch::Sender<()>,
+    /// A channel that disconnects once the socket has been closed. After a stop, it first delivers
+    /// the open connections.
+    closed: blocking::Receiver<Vec<Connection>>,
+}
+
+/// The sockets of one client. In a handoff, `F` is the index of a descriptor.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Connection<F = OwnedFd> {
+    /// There is no `server` if no backend has accepted the connection yet.
+    Tcp {
+        client: F,
+        server: Option<F>,
+    },
+    Udp {
+        client: Client,
+        server: F,
+    },
+}
+
+impl<F> Connection<F> {
+    /// `None` if `convert` fails for a socket.
+    pub(super) fn map_files<G>(
+        self,
+        mut convert: impl FnMut(F) -> Option<G>,
+    ) -> Option<Connection<G>> {
+        Some(match self {
+            Self::Tcp { client, server: None } => {
+                Connection::Tcp { client: convert(client)?, server: None }
+            }
+            Self::Tcp { client, server: Some(server) } => {
+                Connection::Tcp { client: convert(client)?, server: Some(convert(server)?) }
+            }
+            Self::Udp { client, server } => Connection::Udp { client, server: convert(server)? },
+        })
+    }
 }
 
 impl Proxy {
@@ -99,7 +132,7 @@ impl Proxy {
 
     /// Serves a bound UDP socket or a TCP listener, relaying each client to the first of `targets`
     /// that accepts it. `redirected` is a port range that nftables redirects to this socket;
-    /// serving it fails without access to conntrack.
+    /// serving it fails without access to conntrack. Clients wait for [`ProxiedSocket::start`].
     pub(super) fn serve(
         &mut self,
         protocol: u8,
@@ -127,17 +160,30 @@ impl Proxy {
         // The guard signals that the socket is closed, so it must be dropped last, also if the task
         // is aborted before its first poll.
         let guarded_socket = (socket, open_guard);
+        let (start, inherited) = oneshot::channel();
+        let (stop, stopped) = watch::channel(());
         let task = self.runtime.spawn(async move {
-            let (socket, _open_guard) = { guarded_socket };
-            let relay_result = match protocol {
-                protocol::TCP => relay_tcp_clients(socket, &backends, client_permits).await,
-                _ => relay_udp_clients(socket, &backends, client_permits).await,
+            let (socket, open_guard) = { guarded_socket };
+            // Declared after the guard, so that it is dropped first.
+            let socket = { socket };
+            let inherited = inherited.await.unwrap_or_default();
+            let relay_result = if protocol == protocol::TCP {
+                stream::relay_clients(socket, &backends, client_permits, inherited, stopped).await
+            } else {
+                relay_udp_clients(socket, &backends, client_permits, inherited, stopped).await
             };
-            if let Err(error) = setup_result.and(relay_result) {
-                tracing::error!(%error, to = ?*backends.targets.borrow(), "the proxy cannot serve a published port");
+            match setup_result.and(relay_result) {
+                Ok(connections) => _ = open_guard.send(connections),
+                Err(error) => tracing::error!(%error, to = ?*backends.targets.borrow(), "the proxy cannot serve a published port"),
             }
         });
-        Ok(ProxiedSocket { task: task.abort_handle(), targets: sender, closed: closed_receiver })
+        Ok(ProxiedSocket {
+            task: task.abort_handle(),
+            targets: sender,
+            start: Some(start),
+            stop,
+            closed: closed_receiver,
+        })
     }
 }
 
@@ -145,113 +191,127 @@ impl ProxiedSocket {
     pub(super) fn set_targets(&self, targets: Vec<SocketAddr>) {
         self.targets.send_replace(targets);
     }
+
+    /// Starts to serve the socket, and the connections that another process has stopped relaying.
+    /// Only the first call has an effect.
+    pub(super) fn start(&mut self, inherited: Vec<Connection>) {
+        if let Some(start) = self.start.take() {
+            let _ = start.send(inherited);
+        }
+    }
+
+    /// Stops serving the socket and its connections, and leaves them open.
+    pub(super) fn stop(&self) {
+        self.stop.send_replace(());
+    }
+
+    /// Waits for the connections that were open at [`Self::stop`].
+    pub(super) fn take_connections(&self) -> Vec<Connection> {
+        self.closed.recv_timeout(CLOSE_TIMEOUT).unwrap_or_default()
+    }
 }
 
 impl Drop for ProxiedSocket {
     fn drop(&mut self) {
         self.task.abort();
         // Wait until the socket is closed, so that the port can be bound again at once.
-        let _ = self.closed.recv_timeout(Duration::from_secs(1));
+        let _ = self.closed.recv_timeout(CLOSE_TIMEOUT);
     }
 }
 
-async fn relay_tcp_clients(
+/// Like [`stream::relay_clients`], for a UDP socket.
+async fn relay_udp_clients(
     socket: Arc<OwnedFd>,
     backends: &Backends,
     client_permits: Arc<Semaphore>,
-) -> io::Result<()> {
-    let listener = TcpListener::from_std(socket.try_clone()?.into())?;
-    let mut tasks = JoinSet::new();
+    inherited: Vec<Connection>,
+    mut stop: watch::Receiver<()>,
+) -> io::Result<Vec<Connection>> {
+    let udp_socket = UdpSocket::from_std(socket.try_clone()?.into())?;
+    let bound_address = udp_socket.local_addr()?;
+    let receive = || read_datagram(|bytes| datagram::receive(&socket, bytes));
+    let (queues, tasks) = Default::default();
+    let mut clients = UdpClients { socket: Arc::clone(&socket), client_permits, queues, tasks };
+    for connection in inherited {
+        clients.resume(connection);
+    }
     loop {
         tokio::select! {
-            Some(_) = tasks.join_next() => {}
-            result = listener.accept(), if tasks.len() < MAX_CLIENTS => {
-                let Ok((client, _)) = result else {
-                    sleep(ACCEPT_RETRY_INTERVAL).await;
-                    continue;
-                };
-                if let Ok(permit) = Arc::clone(&client_permits).try_acquire_owned() {
-                    let relay = relay_tcp_client(client, backends.clone());
-                    tasks.spawn(async move { (relay.await, permit) });
+            _ = stop.changed() => return Ok(clients.suspend().await),
+            Some(_) = clients.tasks.join_next() => clients.queues.retain(|_, it| !it.is_closed()),
+            result = udp_socket.async_io(Interest::READABLE, receive) => {
+                let Ok((datagram, client)) = result else { continue };
+                let (local, remote) = client.socket_pair(bound_address);
+                let Some(published) = backends.published(local, remote).await else { continue };
+                let key @ (_, target) = (client, backends.of(published)[0]);
+                if clients.queues.get(&key).is_none_or(mpsc::Sender::is_closed) {
+                    let connector = backends.connector.clone();
+                    let option = backends.option(published, remote);
+                    clients.add(key, async move { connector.connect_udp(target, option).await });
+                }
+                if let Some(queue) = clients.queues.get(&key) {
+                    let _ = queue.try_send(datagram);
                 }
             }
         }
     }
 }
 
-/// Relays both directions of a connection until each has closed. Resets the client if the backend
-/// fails.
-async fn relay_tcp_client(mut client: TcpStream, backends: Backends) {
-    let relay = async {
-        let (local, remote) = (client.local_addr()?, client.peer_addr()?);
-        let published = backends.published(local, remote).await;
-        let published = published.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let targets = backends.of(published);
-        let connect = backends.connector.connect_tcp(&targets, backends.option(published, remote));
-        let mut server = timeout(CONNECT_TIMEOUT, connect).await??;
-        for stream in [&client, &server] {
-            stream.set_nodelay(true)?;
-            set_socket_keepalive(stream, true)?;
-            set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
-        }
-        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
-    };
-    if relay.await.is_err() {
-        let _ = set_socket_linger(&client, Some(Duration::ZERO));
-    }
-}
-
-async fn relay_udp_clients(
+/// The clients of one UDP socket, each with a task.
+struct UdpClients {
     socket: Arc<OwnedFd>,
-    backends: &Backends,
     client_permits: Arc<Semaphore>,
-) -> io::Result<()> {
-    let udp_socket = UdpSocket::from_std(socket.try_clone()?.into())?;
-    let bound_address = udp_socket.local_addr()?;
-    let receive = || read_datagram(|bytes| datagram::receive(&socket, bytes));
-    let (mut clients, mut tasks) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
-    loop {
-        tokio::select! {
-            Some(_) = tasks.join_next() => clients.retain(|_, client| !client.is_closed()),
-            result = udp_socket.async_io(Interest::READABLE, receive) => {
-                let Ok((datagram, client)) = result else { continue };
-                let (local, remote) = client.socket_pair(bound_address);
-                let Some(published) = backends.published(local, remote).await else { continue };
-                let target = backends.of(published)[0];
-                let old_queue = clients.get(&(client, target)).filter(|client| !client.is_closed()).cloned();
-                let Some(queue) = old_queue.or_else(|| {
-                    let permit = Arc::clone(&client_permits).try_acquire_owned().ok();
-                    let permit = permit.filter(|_| tasks.len() < MAX_CLIENTS)?;
-                    let (queue, datagrams) = mpsc::channel(CLIENT_QUEUE_LEN);
-                    let socket = Arc::clone(&socket);
-                    let connector = backends.connector.clone();
-                    let option = backends.option(published, remote);
-                    let relay = async move {
-                        let upstream = connector.connect_udp(target, option).await?;
-                        relay_udp_client(socket, client, upstream, datagrams).await
-                    };
-                    tasks.spawn(async move { (relay.await, permit) });
-                    Some(queue)
-                }) else {
-                    continue;
-                };
-                let _ = queue.try_send(datagram);
-                clients.insert((client, target), queue);
-            }
+    /// By client and target.
+    queues: HashMap<(Client, SocketAddr), mpsc::Sender<Vec<u8>>>,
+    tasks: JoinSet<io::Result<Connection>>,
+}
+
+impl UdpClients {
+    /// Does nothing if there are too many clients.
+    fn add(
+        &mut self,
+        key @ (client, _): (Client, SocketAddr),
+        upstream: impl Future<Output = io::Result<UdpSocket>> + Send + 'static,
+    ) {
+        let permit = Arc::clone(&self.client_permits).try_acquire_owned().ok();
+        let Some(permit) = permit.filter(|_| self.tasks.len() < MAX_CLIENTS) else { return };
+        let (queue, datagrams) = mpsc::channel(CLIENT_QUEUE_LEN);
+        let socket = Arc::clone(&self.socket);
+        self.tasks.spawn(async move {
+            let _permit = permit;
+            relay_udp_client(socket, client, upstream.await?, datagrams).await
+        });
+        self.queues.insert(key, queue);
+    }
+
+    fn resume(&mut self, connection: Connection) {
+        let Connection::Udp { client, server } = connection else { return };
+        let server = std::net::UdpSocket::from(server);
+        if let Ok(target) = server.peer_addr() {
+            self.add((client, target), async { UdpSocket::from_std(server) });
         }
+    }
+
+    async fn suspend(mut self) -> Vec<Connection> {
+        self.queues.clear();
+        self.tasks.join_all().await.into_iter().flatten().collect()
     }
 }
 
-/// Relays a client's datagrams and the replies, until the idle timeout or a socket error.
+/// Relays a client's datagrams and the replies, until the idle timeout or a socket error. Returns
+/// the connection once the queue is closed and empty.
 async fn relay_udp_client(
     socket: Arc<OwnedFd>,
     client: Client,
     upstream: UdpSocket,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
-) -> io::Result<()> {
+) -> io::Result<Connection> {
     loop {
         tokio::select! {
-            Some(datagram) = datagrams.recv() => {
+            datagram = datagrams.recv() => {
+                let Some(datagram) = datagram else {
+                    return Ok(Connection::Udp { client, server: upstream.into_std()?.into() });
+                };
                 match upstream.send(&datagram).await {
                     Err(error) if is_path_mtu_report(&error) => upstream.send(&datagram).await?,
                     result => result?,
@@ -267,7 +327,7 @@ async fn relay_udp_client(
                     Err(error) => return Err(error),
                 }
             }
-            () = sleep(UDP_IDLE_TIMEOUT) => return Ok(()),
+            () = sleep(UDP_IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -300,8 +360,9 @@ mod tests {
 
     fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, ProxiedSocket) {
         let mut proxy = Proxy::start(SnatClients::default()).unwrap();
-        let proxied_socket =
+        let mut proxied_socket =
             proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
+        proxied_socket.start(Vec::new());
         (proxy, proxied_socket)
     }
 
@@ -339,6 +400,37 @@ mod tests {
     }
 
     #[test]
+    fn another_proxy_continues_a_half_closed_connection_with_full_queues() {
+        netdev::require_root!();
+        enter_new_netns();
+        let [backend, listener] = [(); 2].map(|()| net::TcpListener::bind("127.0.0.1:0").unwrap());
+        listener.set_nonblocking(true).unwrap();
+        let to = backend.local_addr().unwrap();
+        let (_old_proxy, old) = served(protocol::TCP, listener.try_clone().unwrap(), to);
+        let mut client = net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        let (mut server, _) = backend.accept().unwrap();
+        assert_eq!(server.read(&mut [0]).unwrap(), 0);
+        let payload = Vec::from_iter(0..=250_u8).repeat(1 << 17);
+        server.set_nonblocking(true).unwrap();
+        let mut sent = 0;
+        while let Ok(length @ 1..) = server.write(&payload[sent..]) {
+            sent += length;
+        }
+        old.stop();
+        let connections = old.take_connections();
+        assert_eq!(connections.len(), 1);
+        let mut proxy = Proxy::start(SnatClients::default()).unwrap();
+        let mut new =
+            proxy.serve(protocol::TCP, Arc::new(listener.into()), vec![to], None).unwrap();
+        new.start(connections);
+        drop(server);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).unwrap();
+        assert!(received == payload[..sent], "{} of {sent} bytes", received.len());
+    }
+
+    #[test]
     fn udp_proxy_replies_to_each_client_from_the_address_it_used() {
         let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let socket = net::UdpSocket::bind("[::]:0").unwrap();
@@ -361,7 +453,7 @@ mod tests {
                 client.send_to(&[round, number], address).unwrap();
             }
             for (number, client) in (0_u8..).zip(&clients) {
-                client.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();
+                client.set_read_timeout(Some(stream::CONNECT_TIMEOUT)).unwrap();
                 let mut reply = [0; 67];
                 let (length, from) = client.recv_from(&mut reply).unwrap();
                 assert_eq!((&reply[..length], from), (&[round, number][..], address));

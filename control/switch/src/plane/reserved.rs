@@ -22,7 +22,7 @@ use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseadd
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, listen, socket_with};
 use serde::{Deserialize, Serialize};
 
-use super::proxy::{ProxiedSocket, Proxy, SnatClients};
+use super::proxy::{Connection, ProxiedSocket, Proxy, SnatClients};
 
 /// A transport protocol and port number.
 pub(crate) type PublishedPort = (u8, u16);
@@ -210,8 +210,23 @@ impl PortReservations {
         self.bound.iter().map(|(reservation, held)| Ok((*reservation, held.socket.try_clone()?)))
     }
 
+    /// Stops the proxy for good. Returns the open connections of each socket.
+    pub(super) fn stop_proxy(&self) -> impl Iterator<Item = (Reservation, Vec<Connection>)> {
+        self.bound.values().for_each(|held| held.proxied_socket.stop());
+        self.bound.iter().map(|(key, held)| (*key, held.proxied_socket.take_connections()))
+    }
+
+    /// Serves the inherited sockets, each with its open connections. Those of a port that is no
+    /// longer published end.
+    pub(super) fn resume_proxy(&mut self, mut connections: BTreeMap<Reservation, Vec<Connection>>) {
+        for (reservation, held) in &mut self.bound {
+            held.proxied_socket.start(connections.remove(reservation).unwrap_or_default());
+        }
+    }
+
     /// Closes the inherited sockets that were not reused, and binds the ports that they blocked.
     pub(super) fn finish_takeover(&mut self) {
+        self.resume_proxy(BTreeMap::new());
         self.inherited_sockets.clear();
         self.has_bound_after_takeover = self.bind_missing();
     }
@@ -282,8 +297,12 @@ impl PortReservations {
         let proxy = self.proxy.take().map_or_else(start, Ok)?;
         let proxy = self.proxy.insert(proxy);
         let ProxyConfig { targets, range } = config.clone();
-        let proxied_socket =
+        let mut proxied_socket =
             proxy.serve(reservation.protocol, Arc::clone(&socket), targets, range.clone())?;
+        // The old process serves an inherited socket until it hands over the connections.
+        if is_filtered {
+            proxied_socket.start(Vec::new());
+        }
         Ok(ReservedSocket { range, is_filtered, port, socket, proxied_socket })
     }
 }

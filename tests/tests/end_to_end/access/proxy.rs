@@ -381,3 +381,28 @@ pub(super) fn check_suggestion(host: &Machine) {
     let rules = host.retry("heddle policy suggest --project site | grep 'allow tcp from'");
     assert!(rules.contains("from @internet port 80") && !rules.contains("@host"), "{rules}");
 }
+
+#[test]
+fn upgrades_keep_the_connections_of_the_proxy() {
+    let (mut testbed, client) = start(plan("", &service(Plan::address_of(1, 2, V4), json!({}))));
+    let server = published(HOST[1]);
+    let mut idle = Vec::from_iter((0..67).map(|_| Flows::open(&client, server).assert_answered()));
+    let busy = Flows::open(&client, server).assert_answered().stream;
+    let transfers = Repeater::start(move || send_verified(&busy, &busy, (256 << 10) + 67));
+    let udp_sockets = |testbed: &Testbed| testbed.host().sh("ss -Hun | awk '{ print $3 }' | sort");
+    let upstream_sockets = udp_sockets(&testbed);
+    assert_eq!(upstream_sockets.lines().count(), idle.len() + 1, "{upstream_sockets}");
+    for _ in 0..3 {
+        testbed.upgrade(&[]).unwrap();
+        idle.push(Flows::open(&client, server).assert_answered());
+        for flows in &mut idle {
+            round_trip(&mut flows.stream);
+            request_banner(&flows.socket).unwrap();
+        }
+    }
+    assert!(!transfers.stop().is_empty());
+    // The backend still sees each UDP client at its port.
+    let sockets = udp_sockets(&testbed);
+    assert!(upstream_sockets.lines().all(|socket| sockets.contains(socket)), "{sockets}");
+    assert_eq!(sockets.lines().count(), idle.len() + 1, "{sockets}");
+}
