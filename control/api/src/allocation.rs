@@ -51,7 +51,7 @@ impl Api {
             }
             last_request = Some(request.clone());
             let is_auto_port = matches!(request, AllocRequest::Publish { port: None, .. });
-            if let Grant::Port { protocol, port, .. } = self.grant_or_error(request).await?
+            if let Some(Grant::Port { protocol, port, .. }) = self.grant_or_reuse(request).await?
                 && is_auto_port
                 && let port = self.daemon.borrow().automatic_port(protocol, port)
                 && let Some(published) = publish(body, protocol, port)

@@ -103,7 +103,7 @@ impl Api {
         self.daemon.borrow().inspect(Kind::Network, network)?;
         for _ip_version in 0..2 {
             let Some(request) = self.daemon.borrow().missing_block(network) else { break };
-            self.grant_or_error(request).await?;
+            self.grant_or_reuse(request).await?;
         }
         let result = self.daemon.borrow().check_addresses(network);
         result.map(|()| ApiResponse::empty()).map_err(ApiResponse::conflict)

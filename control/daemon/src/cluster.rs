@@ -402,7 +402,7 @@ impl ClusterSync {
         }
         self.leave_idle_networks(local);
         let has_replies = self.allocations.poll_replies(local, &mut self.state);
-        if model_changed || has_replies || self.allocations.is_retry_due() {
+        if model_changed || has_replies || self.allocations.is_retry_due(&self.state) {
             self.state.apply_assigned_vnis(local);
             self.state.apply_network_updates(local);
             self.join_ingress_networks(local);

@@ -44,6 +44,8 @@ pub(super) struct AllocationRequests {
     /// Each with the time from which it may be sent again.
     refused: Vec<(AllocRequest, Instant)>,
     pub(super) shortages: Shortages,
+    /// Whether this host keeps unused blocks until the managers are back.
+    has_deferred_releases: bool,
 }
 
 impl SharedState {
@@ -148,6 +150,12 @@ impl ClusterState {
         local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
+    pub(crate) fn lacks_quorum(&self) -> bool {
+        let voters = &self.shared.view.deciding;
+        let dead_count = voters.iter().filter(|host| self.hosts.is_dead(**host)).count();
+        dead_count > 0 && 2 * dead_count >= voters.len()
+    }
+
     pub(crate) fn begin_grant_wait(&self) -> PendingGrant {
         self.releases.wait(Instant::now())
     }
@@ -192,9 +200,11 @@ impl ClusterState {
 
 impl AllocationRequests {
     /// Whether any request that the managers refused is due for a retry, or a step of a shortage
-    /// is.
-    pub(super) fn is_retry_due(&self) -> bool {
-        !self.shortages.is_empty() || self.refused.iter().any(|(_, due)| *due <= Instant::now())
+    /// or a deferred release is.
+    pub(super) fn is_retry_due(&self, state: &ClusterState) -> bool {
+        !self.shortages.is_empty()
+            || self.has_deferred_releases && !state.lacks_quorum()
+            || self.refused.iter().any(|(_, due)| *due <= Instant::now())
     }
 
     /// Requests the allocations that this host needs and releases unused ones. Does nothing while
@@ -292,6 +302,11 @@ impl AllocationRequests {
     /// The allocation and release requests to send, except those that were refused recently.
     fn due_requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
+        // A block is lost from when its release is sent, and only the managers can grant another.
+        self.has_deferred_releases = !idle.is_empty() && state.lacks_quorum();
+        if self.has_deferred_releases {
+            idle.clear();
+        }
         if !state.releases.is_awaited() {
             let mut shortage_requests = state.return_vacated(local, &mut self.shortages);
             shortage_requests.extend(self.shortages.next_requests(state, &idle));

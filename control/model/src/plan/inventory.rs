@@ -201,6 +201,11 @@ impl Inventory {
         self.ipam.extend_quarantine(network, address, until)
     }
 
+    /// Makes a quarantined address free. Its next lease replaces the stored record.
+    pub fn end_quarantine(&mut self, network: &str, address: IpAddr) {
+        self.ipam.end_quarantine(network, address);
+    }
+
     /// Deletes the leases whose quarantine has ended. The result must be stored.
     pub fn expire(&mut self, now: Duration) -> Vec<ipam::Record> {
         self.ipam.expire(now)

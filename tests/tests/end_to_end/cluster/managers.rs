@@ -20,6 +20,39 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 }
 
 #[test]
+fn a_host_restarts_its_containers_while_the_manager_is_away() {
+    let mut testbed = start_cluster(overlay_hosts(&[1, 2]), without_objects);
+    // A block of this subnet has at most two addresses.
+    testbed.on(0).run("network create app --driver overlay --subnet 10.9.0.0/26");
+    wait_for_network(&testbed, 1, "app");
+    let restart = |testbed: &Testbed<Overlay>, names: &str, containers: &[usize]| {
+        testbed.on(1).run(&format!("endpoint rm {names}"));
+        Vec::from_iter(containers.iter().map(|container| add_endpoint(testbed, *container, "app")))
+    };
+    for container in [1, 2] {
+        add_endpoint(&testbed, container, "app");
+    }
+    testbed.stop(0, Exit::Killed);
+    // At first the host does not know that the manager is dead.
+    for _ in 0..5 {
+        restart(&testbed, "app-1", &[1]);
+    }
+    wait_until("the manager is marked dead", || member_state(&testbed, 1, 0) == "dead");
+    let mut addresses = Vec::new();
+    for _ in 0..9 {
+        addresses = restart(&testbed, "app-1 app-2", &[1, 2]);
+    }
+    testbed.container(1).wait_for_ping(addresses[1]);
+
+    // The blocks that the host has kept are returned when the manager is back.
+    testbed.on(1).run("endpoint rm app-1 app-2");
+    testbed.launch_edited(0, without_objects);
+    within("the network is removed", CONVERGENCE_TIMEOUT, || {
+        testbed.on(0).try_run("network rm app").ok()
+    });
+}
+
+#[test]
 fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     let mut testbed = Testbed::start(overlay_hosts(&[1]));
     let config: toml::Table = testbed.configuration(0).parse().unwrap();
