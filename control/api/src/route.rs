@@ -54,6 +54,7 @@ enum Target<'a> {
     ReloadPreview,
     ReloadTrial,
     ReloadConfirmation,
+    Export,
     Drain,
     Stop,
     Upgrade,
@@ -166,6 +167,7 @@ impl Api {
                 self.daemon.borrow_mut().confirm_reload()?;
                 Ok(ApiResponse::empty())
             }
+            (&Method::GET, Target::Export) => Ok(ApiResponse::ok(self.daemon.borrow().export())),
             (&Method::GET, Target::Drain) => {
                 Ok(ApiResponse::ok(self.daemon.borrow().drain_progress()))
             }
@@ -246,6 +248,7 @@ impl<'a> Target<'a> {
             ("unenforced-rules", _) => Self::UnenforcedRules,
             ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
+            ("export", _) => Self::Export,
             ("drain", _) => Self::Drain,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,

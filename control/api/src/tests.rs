@@ -306,6 +306,7 @@ fn each_route_requires_its_minimum_role() {
         (Method::GET, "reload/preview", Role::Admin),
         (Method::POST, "reload/trial", Role::Admin),
         (Method::POST, "reload/confirm", Role::Admin),
+        (Method::GET, "export", Role::Admin),
         (Method::GET, "secrets", Role::Root),
         (Method::POST, "cluster/backup", Role::Root),
         (Method::POST, "cluster/recover", Role::Root),

@@ -8,7 +8,7 @@ use derive_more::Display;
 use ipnet::IpNet;
 use model::objects::{Change, Model, Network, Service};
 use model::store::Edit;
-use model::{Origin, PlanError, Remote, Stored, ipam};
+use model::{Origin, PlanError, Remote, Skipped, Stored, ipam};
 use serde_json::{Value, json};
 
 /// The kinds of objects that can be created at run time.
@@ -188,6 +188,31 @@ impl Kind {
             }
         })
     }
+}
+
+/// The keys by which objects refer to others that they need, each with the kind of those.
+pub(crate) const REFERENCES: [(Kind, &str); 3] =
+    [(Kind::Network, "network"), (Kind::Network, "backend_network"), (Kind::Peer, "peer")];
+
+/// Who defines a stored object in `model`; `None` if the model lacks it.
+pub(crate) fn origin_of(model: &Model, object: &Stored) -> Option<Origin> {
+    match object {
+        Stored::Remote(body) => find_remote(model, body).map(|remote| remote.origin),
+        _ => Kind::of_object(object).origin(model, object.name()),
+    }
+}
+
+/// The object that the file overrides, if that is why it is skipped.
+pub(crate) fn overridden(skipped: &Skipped) -> Option<(Kind, String)> {
+    let (kind, name) = match skipped {
+        Skipped::NetworkOwnedByFile(name) => (Kind::Network, name),
+        Skipped::EndpointOwnedByFile(name) => (Kind::Endpoint, name),
+        Skipped::PeerOwnedByFile(name) => (Kind::Peer, name),
+        Skipped::RemoteOwnedByFile(name) => (Kind::Remote, name),
+        Skipped::ServiceOwnedByFile(name) => (Kind::Service, name),
+        Skipped::Clash { .. } | Skipped::Unallocated { .. } => return None,
+    };
+    Some((kind, name.clone()))
 }
 
 pub(crate) fn is_guest(object: &Stored) -> bool {

@@ -22,6 +22,7 @@
 //! | `path_probes` | `PathProbes`: probes the paths to peers for `heddle doctor` |
 //! | `start`, `boot`, [`reload`], `migration`, `shutdown` | the life cycle |
 //! | `change`, `kind`, `merge_patch`, `backends` | create, inspect, update and remove for the API |
+//! | `export` | the running configuration as a file, and the adoption of run-time objects by a file |
 //! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
 //! | `guests` | DHCP, router advertisements and migration for virtual machines |
@@ -41,6 +42,7 @@ mod cluster;
 mod data_path;
 mod drain;
 mod error;
+mod export;
 mod facade;
 mod failover;
 mod flaws;
@@ -75,6 +77,7 @@ pub use cluster::tasks::SwarmTask;
 pub use data_path::UnderlayOverride;
 pub use drain::DrainProgress;
 pub use error::Error;
+pub use export::Export;
 pub use failover::FailoverProblem;
 pub use floating::FloatingReport;
 pub use kind::Kind;

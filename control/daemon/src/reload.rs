@@ -16,12 +16,14 @@ use base::systemd::tell_systemd;
 use base::unix_socket::access::AllowedClients;
 use base::unix_socket::grant_read_only_access;
 use config::{Configuration, HostConfig};
+use model::Skipped;
 use model::check::unresolved_references;
 use sd_notify::NotifyState;
 use switch::{Switch, SwitchError};
 
+use crate::export::table::adopted;
 use crate::reconcile::FilePlan;
-use crate::{Daemon, Error};
+use crate::{Daemon, Error, kind};
 pub use file_status::{FileState, FileStatus};
 pub use report::{Action, Cost, CostKind, ObjectChange, ObjectKind, Reloaded};
 pub(crate) use rollback::Rollback;
@@ -82,6 +84,7 @@ impl Daemon {
             (Ok(_), None) => {
                 self.rollback.forget_or_log();
                 self.local.prune_backend_states();
+                self.adopt_objects();
             }
         }
         let confirm_seconds = self.rollback.seconds_left();
@@ -101,9 +104,13 @@ impl Daemon {
         Ok(planned)
     }
 
-    fn report(&self, planned: &FilePlan) -> Reloaded {
+    pub(crate) fn report(&self, planned: &FilePlan) -> Reloaded {
+        let adopted = adopted(&planned.file, planned.model(), self.local.objects());
+        let is_adopted =
+            |it: &Skipped| kind::overridden(it).is_some_and(|id| adopted.contains(&id));
+        let left_out = planned.skipped().iter().filter(|skipped| !is_adopted(skipped));
         Reloaded {
-            left_out: planned.skipped().iter().map(ToString::to_string).collect(),
+            left_out: left_out.map(ToString::to_string).collect(),
             needs_restart: self.local.host().keys_needing_restart(&planned.file.host),
             ..Reloaded::of(changes::between(&self.local, planned))
         }

@@ -35,6 +35,7 @@ impl Daemon {
         daemon.maintain_lans().map_err(Error::Switch)?;
         daemon.open_gate()?;
         daemon.local.clean_private_namespaces();
+        daemon.adopt_objects();
         for invalid in daemon.invalid_objects() {
             tracing::warn!("{invalid}");
         }

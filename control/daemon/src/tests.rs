@@ -3,6 +3,7 @@
 
 mod backends;
 mod config_file;
+mod export;
 mod peers;
 mod persistence;
 mod reboots;

@@ -2,7 +2,7 @@
 
 mod guests;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
@@ -65,6 +65,8 @@ pub enum Skipped {
     EndpointOwnedByFile(String),
     #[error("the peer `{0}` created at run time is overridden by the configuration file")]
     PeerOwnedByFile(String),
+    #[error("the remote `{0}` created at run time is overridden by the configuration file")]
+    RemoteOwnedByFile(String),
     #[error("the service `{0}` created at run time is overridden by the configuration file")]
     ServiceOwnedByFile(String),
     /// The object conflicts with another one; `problem` is the first conflict.
@@ -208,6 +210,13 @@ impl Desired {
         let ports: HashSet<&str> = config.ports.iter().map(|p| &*p.name).collect();
         let peers: HashSet<&str> = config.peers.iter().map(|p| &*p.name).collect();
         let services: HashSet<&str> = config.services.iter().map(|s| &*s.name).collect();
+        // The names of the file's remotes need not be unique, so only an equal remote overrides.
+        let remotes = config.remotes.iter().filter_map(|it| Some((it.name.as_deref()?, it)));
+        let remotes: HashMap<&str, _> = remotes.collect();
+        let is_in_file = |name: &str, body: &serde_json::Value| {
+            let read = || config::Remote::from_json(body.clone());
+            remotes.get(name).is_some_and(|remote| read().is_ok_and(|stored| stored == ***remote))
+        };
         // Sort by kind, so that each object is added after those that it refers to.
         let mut stored: Vec<&Stored> = stored.iter().collect();
         stored.sort_by_key(|object| match object {
@@ -223,6 +232,7 @@ impl Desired {
                 Stored::Network(_) if networks.contains(name) => Skipped::NetworkOwnedByFile,
                 Stored::Endpoint(_) if ports.contains(name) => Skipped::EndpointOwnedByFile,
                 Stored::Peer(_) if peers.contains(name) => Skipped::PeerOwnedByFile,
+                Stored::Remote(body) if is_in_file(name, body) => Skipped::RemoteOwnedByFile,
                 Stored::Service(_) if services.contains(name) => Skipped::ServiceOwnedByFile,
                 _ => {
                     record_conflict(skipped, name, self.add_object(object));

@@ -147,6 +147,17 @@ pub(super) enum Command {
     Reload(super::reload::Options),
     /// Keep the configuration of `heddle reload --confirm`.
     Confirm,
+    /// Print the running file, with the objects that commands have created.
+    ///
+    /// Each gets a table, with the addresses and ports that heddle has allocated for it. The result
+    /// is a whole configuration file, for version control or a new machine. If this host loads it,
+    /// the file adopts those objects without an interruption. The last comments list what only a
+    /// cluster's backup or a container engine can restore.
+    Export {
+        /// Print it even if a health check sends a payload or a query string.
+        #[arg(long)]
+        secrets: bool,
+    },
     /// Take this host out of service, and wait for its connections.
     ///
     /// Its floating addresses and its VIPs with failover move to other hosts, its routes for VIPs are

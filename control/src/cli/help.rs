@@ -13,7 +13,17 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Generate traffic, and measure a network", &["gen", "perf"]),
     (
         "Operate the daemon",
-        &["reload", "confirm", "drain", "activate", "upgrade", "stop", "uninstall", "fingerprint"],
+        &[
+            "reload",
+            "confirm",
+            "export",
+            "drain",
+            "activate",
+            "upgrade",
+            "stop",
+            "uninstall",
+            "fingerprint",
+        ],
     ),
     ("Plugins, which container engines run", &["docker-plugin", "cni", "netavark"]),
     ("Develop and package", &["schema", "completions", "man"]),

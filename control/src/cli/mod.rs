@@ -10,6 +10,7 @@ mod control;
 mod doctor;
 mod drain;
 mod explain;
+mod export;
 mod fingerprint;
 mod generate;
 mod guest;
@@ -150,6 +151,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Capture(options) => capture::run(&connect()?, &options),
         Command::Reload(options) => reload::run(&connect()?, &options),
         Command::Confirm => reload::confirm(&connect()?),
+        Command::Export { secrets } => export::run(&connect()?, secrets),
         Command::Drain { timeout } => drain::drain(&connect()?, timeout.duration()),
         Command::Activate => drain::activate(&connect()?),
         Command::Stop { detach, config } => stop::run(&arguments.api, detach, config.as_deref()),

@@ -47,6 +47,7 @@ mod environment;
 mod event_loops;
 mod examples;
 mod explain;
+mod export;
 mod firewalls;
 mod floods;
 mod foreign_objects;

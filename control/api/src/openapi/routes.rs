@@ -222,6 +222,8 @@ fn process_routes() -> Vec<Operation> {
             .body(request::<Upgrade>())
             .returns(response::<Report>())
             .errors(&[409]),
+        Operation::new("get", "/v1/export", "Get the running configuration as a file.")
+            .returns(response::<daemon::Export>()),
         Operation::new("get", "/v1/service-names", "List the names of the services.")
             .returns(response::<Vec<String>>()),
         Operation::new("get", "/v1/status", "Get a summary of this host.")

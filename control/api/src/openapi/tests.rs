@@ -42,6 +42,7 @@ const SUCCESSFUL_CALLS: &[&str] = &[
     "get remotes?limit=7",
     "get service-names",
     "get secrets",
+    "get export",
     "get status",
     r#"put names {"networks": {"docker-0123456789ab": "web"}}"#,
     "get names",

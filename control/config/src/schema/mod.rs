@@ -4,6 +4,7 @@
 pub(crate) mod changes;
 pub(crate) mod shape;
 mod suggest;
+mod table_text;
 
 use serde_json::{Map, Value, json};
 

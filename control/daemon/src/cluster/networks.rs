@@ -76,6 +76,15 @@ impl SharedState {
             && local_network.is_none_or(|joined| joined.origin != Origin::File)
     }
 
+    /// The cluster's networks and services, each with whether a swarm defines it.
+    pub(crate) fn definitions(&self) -> impl Iterator<Item = (Kind, &str, bool)> {
+        let networks = self
+            .networks()
+            .map(|network| (Kind::Network, &*network.name, network.body()["swarm"].is_string()));
+        let services = self.catalog.services.values().map(|service| &service.definition);
+        networks.chain(services.map(|it| (Kind::Service, &*it.name, it.swarm.is_some())))
+    }
+
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<NetworkConfig> {
         let definitions =
             self.networks().filter(|network| !model.networks.contains_key(&network.name));

@@ -1,5 +1,6 @@
 //! Changes to run-time objects: by an incremental plan where possible, and otherwise by a full one.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use base::clock::since_epoch;
@@ -46,7 +47,8 @@ impl LocalState {
             self.plan_replacement(cluster, kind, key, new.as_ref())?;
         // The plan may have left the object out because it depends on another object that was
         // already skipped.
-        if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
+        if new.as_ref().is_some_and(|object| kind::origin_of(plan.next.objects(), object).is_none())
+        {
             return Err(Error::NotFound { kind, name: key.to_owned() });
         }
         self.commit(cluster, plan, &store_edits(kind, key, new.as_ref()))?;
@@ -102,6 +104,19 @@ impl LocalState {
         self.objects = objects;
         self.validator = validator;
         self.skipped_objects = skipped;
+        Ok(())
+    }
+
+    /// Deletes stored objects that the file overrides, which changes nothing that is applied.
+    pub(crate) fn forget_overridden(
+        &mut self,
+        ids: &BTreeSet<(Kind, String)>,
+    ) -> Result<(), Error> {
+        self.write_store(&[], ids.iter().map(|(kind, key)| kind.removal_edit(key)).collect())?;
+        for (kind, key) in ids {
+            put_object(&mut self.objects, *kind, key, None);
+        }
+        self.skipped_objects.retain(|it| kind::overridden(it).is_none_or(|id| !ids.contains(&id)));
         Ok(())
     }
 
@@ -193,13 +208,5 @@ fn conflict_error(kind: Kind, name: &str, problems: Vec<Problem>) -> Error {
     match problems.into_iter().next() {
         Some(first) => Error::Clash { name: name.to_owned(), problem: Box::new(first) },
         None => Error::Invalid { kind, problems: Vec::new() },
-    }
-}
-
-fn is_planned(plan: &Plan, kind: Kind, object: &Stored) -> bool {
-    let model = plan.next.objects();
-    match kind {
-        Kind::Remote => kind::find_remote(model, object.body()).is_some(),
-        _ => kind.origin(model, object.name()).is_some(),
     }
 }

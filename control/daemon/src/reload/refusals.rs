@@ -1,10 +1,9 @@
 //! Refuses the reloads that would disconnect objects which the file does not mention.
 
-use model::objects::Model;
 use model::{Origin, Skipped, Stored};
 
 use crate::error::MAX_LISTED_USERS;
-use crate::kind::{self, Kind};
+use crate::kind::{self, Kind, origin_of};
 use crate::reconcile::FilePlan;
 use crate::{Daemon, Error};
 
@@ -23,9 +22,9 @@ impl Daemon {
         let objects = self.local.objects().iter().filter(|((kind, key), object)| {
             let is_of_cluster =
                 kind::is_cluster_key(key) || *kind == Kind::Peer && self.cluster.owns_peer(key);
-            !is_of_cluster && origin(current, object) == Some(Origin::Api)
+            !is_of_cluster && origin_of(current, object) == Some(Origin::Api)
         });
-        let lost = objects.map(|(_, object)| object).filter(|it| origin(next, it).is_none());
+        let lost = objects.map(|(_, object)| object).filter(|it| origin_of(next, it).is_none());
         let lost = Vec::from_iter(lost);
         if let Some(error) = used_object(&lost, planned) {
             return Err(error);
@@ -40,9 +39,7 @@ impl Daemon {
 
 /// The error for a network or a peer that the file no longer has, and that `lost` objects use.
 fn used_object(lost: &[&Stored], planned: &FilePlan) -> Option<Error> {
-    let references =
-        [(Kind::Network, "network"), (Kind::Network, "backend_network"), (Kind::Peer, "peer")];
-    references.into_iter().find_map(|(kind, key)| {
+    kind::REFERENCES.into_iter().find_map(|(kind, key)| {
         let is_lost = |name| lost.iter().any(|it| Kind::of_object(it) == kind && it.name() == name);
         let mut names = lost.iter().filter_map(|object| object.body()[key].as_str());
         let name =
@@ -51,12 +48,4 @@ fn used_object(lost: &[&Stored], planned: &FilePlan) -> Option<Error> {
         let users = users.map(|user| format!("{} `{}`", Kind::of_object(user), user.name()));
         Some(Error::InUse { kind, name: name.to_owned(), users: users.collect() })
     })
-}
-
-/// Who defines a stored object in `model`; `None` if the model lacks it.
-fn origin(model: &Model, object: &Stored) -> Option<Origin> {
-    match object {
-        Stored::Remote(body) => kind::find_remote(model, body).map(|remote| remote.origin),
-        _ => Kind::of_object(object).origin(model, object.name()),
-    }
 }

@@ -61,6 +61,7 @@ impl Daemon {
         }
         self.rollback.replace(None, None)?;
         self.local.prune_backend_states();
+        self.adopt_objects();
         tracing::info!("the reload is confirmed");
         Ok(())
     }
@@ -129,7 +130,7 @@ impl Rollback {
     }
 
     /// The time that is left for a confirmation, rounded up; `None` if none is awaited.
-    pub(super) fn seconds_left(&self) -> Option<u64> {
+    pub(crate) fn seconds_left(&self) -> Option<u64> {
         let left = self.timer.as_ref()?.deadline.checked_duration_since(Instant::now())?;
         Some(left.as_secs() + u64::from(left.subsec_nanos() > 0))
     }
