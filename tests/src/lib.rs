@@ -66,7 +66,9 @@ pub use perf::lab::underlay::Family;
 pub use plan::{
     Kind, Plan, container_mac, host_section, host_veth_name, service_toml, tcp_and_udp,
 };
-pub use process::{KillOnDrop, output_with_input, result_of, send_signal, stdout_of, write_script};
+pub use process::{
+    KillOnDrop, output_with_input, result_of, send_signal, stdout_of, while_stopped, write_script,
+};
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
 pub use server::{serve_tcp, serve_udp};

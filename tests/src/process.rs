@@ -53,6 +53,21 @@ pub fn send_signal(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
 }
 
+/// Runs `work` while a process is stopped, so that it sees all of the changes at once.
+pub fn while_stopped<T>(pid: u32, work: impl FnOnce() -> T) -> T {
+    send_signal(pid, Signal::STOP);
+    crate::wait_until("the process has stopped", || {
+        let is_running = |thread: fs::DirEntry| {
+            let status = fs::read_to_string(thread.path().join("status"));
+            status.is_ok_and(|status| !status.contains("State:\tT"))
+        };
+        !fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten().any(is_running)
+    });
+    let result = work();
+    send_signal(pid, Signal::CONT);
+    result
+}
+
 /// Sends a signal to a child process, if there is one, and reaps it.
 pub(crate) fn terminate(process: Option<Child>, signal: Signal) {
     let Some(mut process) = process else { return };

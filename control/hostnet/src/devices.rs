@@ -159,11 +159,7 @@ impl Devices {
         is_new: bool,
         has_rules: bool,
     ) -> Result<(), Error> {
-        // Restore the MAC address and link state: udev changes the MAC of a new device, and network
-        // managers set unknown devices down.
-        if link.mac != device.mac {
-            restore_mac(netlink, device, link.index)?;
-        }
+        // The kernel refuses routes through a device that is down.
         if !link.up {
             netlink.set_up(link.index)?;
         }
@@ -218,6 +214,11 @@ impl Devices {
         changed_devices.map(|(_, state)| *state = None).count() > 0
     }
 
+    /// Whether the last configuration has found all of the `desired` devices.
+    pub(crate) fn has_all(&self, desired: &[NetworkDevice]) -> bool {
+        desired.iter().all(|device| self.applied.contains_key(&device.name))
+    }
+
     /// Marks all devices for full reconfiguration.
     pub(crate) fn invalidate(&mut self) {
         for (_, state) in self.applied.values_mut() {
@@ -270,19 +271,6 @@ fn add_routes(
         }
     }
     Ok(())
-}
-
-/// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached
-/// the wrong one.
-fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
-    let set_notify = |value| {
-        forwarding::set_device_sysctl(true, &device.name, "arp_notify", value)?;
-        forwarding::set_device_sysctl(false, &device.name, "ndisc_notify", value)
-    };
-    set_notify("1")?;
-    let result = netlink.set_mac(index, device.mac);
-    set_notify("0")?;
-    Ok(result?)
 }
 
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Configures the shared link, the TAP between heddle and the host's kernel: sets its MAC address,
+//! Configures the shared link, the TAP between heddle and the host's kernel: sets its
 //! IP addresses and routes, and removes any others.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,9 @@ use netdev::netlink::{Error, Netlink};
 use crate::HostSetup;
 use crate::ruleset::to_prefix;
 
-/// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
+/// Sets the device up, because the kernel refuses its routes otherwise. Returns its index.
 pub(crate) fn restore_link(netlink: &mut Netlink, setup: &HostSetup) -> Result<Option<u32>, Error> {
     let Some(link) = netlink.link(&setup.device)? else { return Ok(None) };
-    if link.mac != setup.mac {
-        netlink.set_mac(link.index, setup.mac)?;
-        tracing::info!(device = setup.device, found = %link.mac, "MAC address restored");
-    }
     if !link.up {
         netlink.set_up(link.index)?;
     }

@@ -14,9 +14,8 @@ use dataplane::ids::MacAddr;
 
 /// An address counts as free after this many unanswered probes.
 const PROBE_COUNT: u8 = 3;
-/// The least time between the probes for an address that is not verified. The caller polls every
-/// 200 ms.
-const SHORT_PAUSE: Duration = Duration::from_millis(150);
+/// The time between the probes for an address that is not verified.
+const SHORT_PAUSE: Duration = Duration::from_millis(200);
 /// The time between other probes, and from a claim to the next probe. A host that gives up a VIP in
 /// a takeover is silent by then.
 const LONG_PAUSE: Duration = Duration::from_secs(2);
@@ -35,6 +34,8 @@ pub struct Detector {
     former_owner: Option<MacAddr>,
     next_probe: Option<Instant>,
     unanswered: u8,
+    /// Whether the last poll could send no probe.
+    is_suspended: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +72,14 @@ impl Detector {
 
     /// For an address that an earlier process had. It is probed for only to report a conflict.
     pub const fn held(owner: Option<MacAddr>, now: Instant) -> Self {
-        Self { stage: Stage::Held, owner, former_owner: None, next_probe: Some(now), unanswered: 0 }
+        Self {
+            stage: Stage::Held,
+            owner,
+            former_owner: None,
+            next_probe: Some(now),
+            unanswered: 0,
+            is_suspended: false,
+        }
     }
 
     /// Whether heddle has the address.
@@ -89,12 +97,12 @@ impl Detector {
         self.next_probe.is_some()
     }
 
-    /// Whether [`Self::poll`] has to be called five times a second instead of once.
-    pub const fn needs_polling(&self) -> bool {
+    /// When [`Self::poll`] has to be called, unless the link changes earlier.
+    pub const fn deadline(&self) -> Option<Instant> {
         match self.stage {
-            Stage::Tentative { .. } => self.owner.is_none() || self.unanswered > 0,
-            Stage::Provisional { end } => end.is_some() && self.is_unverified(),
-            Stage::Held => false,
+            _ if !self.is_suspended => self.next_probe,
+            Stage::Tentative { link_deadline } if self.owner.is_none() => Some(link_deadline),
+            _ => None,
         }
     }
 
@@ -117,7 +125,9 @@ impl Detector {
 
     /// Whether a probe is due, which then counts as sent.
     pub fn poll(&mut self, link: Link, now: Instant) -> bool {
-        if link == Link::Down || link == Link::Standby && self.stage == Stage::Held {
+        self.is_suspended =
+            link == Link::Down || link == Link::Standby && self.stage == Stage::Held;
+        if self.is_suspended {
             self.suspend(link, now);
             return false;
         }
@@ -159,8 +169,8 @@ impl Detector {
     /// Ends the probes, which nobody has answered.
     fn conclude(&mut self) {
         let former_owner = if self.is_held() { self.former_owner } else { self.owner };
-        *self =
-            Self { stage: Stage::Held, owner: None, former_owner, next_probe: None, unanswered: 0 };
+        (self.stage, self.owner, self.former_owner) = (Stage::Held, None, former_owner);
+        (self.next_probe, self.unanswered) = (None, 0);
     }
 }
 
@@ -209,7 +219,21 @@ mod tests {
             assert_eq!((lan.run(600, link, None), lan.state()), (3, (false, None)));
             assert_eq!((lan.run(200, link, None), lan.state()), (0, (true, None)));
             assert_eq!(lan.run(600_000, link, None), 0);
-            assert!(!lan.detector.needs_polling());
+            assert_eq!(lan.detector.deadline(), None);
+        }
+    }
+
+    #[test]
+    fn polls_at_the_deadlines_suffice_to_take_an_address() {
+        for (link, expected) in [(Link::Up, (3, 600)), (Link::Down, (0, 550))] {
+            let start = Instant::now();
+            let (mut detector, mut now, mut probes) = (Detector::tentative(None, start), start, 0);
+            for _ in 0..9 {
+                now = detector.deadline().unwrap_or(now);
+                probes += usize::from(detector.poll(link, now));
+            }
+            assert!(detector.is_held());
+            assert_eq!((probes, (now - start).as_millis()), expected);
         }
     }
 
@@ -255,7 +279,7 @@ mod tests {
             let mut lan = Lan::new(Detector::tentative);
             assert_eq!((lan.run(800, Link::Down, None), lan.state()), (0, (true, None)));
             lan.run(100_000, Link::Down, None);
-            assert!(!lan.detector.needs_polling());
+            assert_eq!(lan.detector.deadline(), None);
             lan.run(600, Link::Up, None);
             assert!(lan.detector.is_unverified());
             lan.run(200, Link::Up, None);

@@ -49,9 +49,10 @@ impl Solicitations {
         *self = Self { due: now + REFRESH_INTERVAL, unanswered: 0 };
     }
 
-    /// Whether the answer to a first solicitation is expected soon.
-    pub const fn is_first_pending(&self) -> bool {
-        self.unanswered == 1
+    /// When [`Self::poll`] has to be called, or earlier at `next_read` while the answer to a first
+    /// solicitation is expected.
+    pub fn deadline(&self, next_read: Instant) -> Instant {
+        if self.unanswered == 1 { self.due.min(next_read) } else { self.due }
     }
 
     /// Whether the next hop has stopped answering.
@@ -88,9 +89,9 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// Whether any of the first announcements is left.
-    pub const fn is_pending(&self) -> bool {
-        self.pause < ANNOUNCEMENT_PAUSES_MS.len()
+    /// When the next of the first announcements is due, if any is left.
+    pub fn deadline(&self) -> Option<Instant> {
+        Some(self.latest? + Duration::from_millis(*ANNOUNCEMENT_PAUSES_MS.get(self.pause)?))
     }
 
     /// Whether an announcement is due, which then counts as sent. With failover they never end.
@@ -230,7 +231,7 @@ mod tests {
             let times = (0..150).map(|step| step * 100);
             let is_due = |ms: &u64| vip.poll(has_failover, start + Duration::from_millis(*ms));
             assert_eq!(Vec::from_iter(times.filter(is_due)), expected);
-            assert!(!vip.is_pending());
+            assert_eq!(vip.deadline(), None);
         }
     }
 }

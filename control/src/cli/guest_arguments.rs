@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use base::hash::fnv1a;
 use config::{PortConfig, VhostUser, VhostUserRole};
 
 /// The size of a vhost-user guest's rings. heddle drops a frame for which they have no room, and
@@ -73,7 +74,7 @@ pub(super) fn libvirt(guest: &PortConfig, mtu: u16) -> String {
     // For vhost-user, libvirt would try to set the MTU of a device that does not exist.
     lines.push(match guest.device.vhost_user() {
         None => format!("  <mtu size='{mtu}'/>"),
-        Some(_) => format!("  <alias name='{}'/>", libvirt_alias(guest)),
+        Some(_) => format!("  <alias name='{}'/>", libvirt_alias(&guest.name)),
     });
     if !driver.is_empty() {
         lines.push(format!("  <driver{driver}/>"));
@@ -85,7 +86,7 @@ pub(super) fn libvirt(guest: &PortConfig, mtu: u16) -> String {
 /// The element of a domain with the properties of a vhost-user guest's device for which libvirt's
 /// interface has no working attribute.
 pub(super) fn libvirt_override(guest: &PortConfig, mtu: u16) -> String {
-    let alias = libvirt_alias(guest);
+    let alias = libvirt_alias(&guest.name);
     format!(
         "<override xmlns='{QEMU_NAMESPACE}'><device alias='{alias}'><frontend>\
          <property name='{GUEST_OFFLOADS_CONTROL}' type='bool' value='false'/>\
@@ -94,9 +95,13 @@ pub(super) fn libvirt_override(guest: &PortConfig, mtu: u16) -> String {
     )
 }
 
-/// libvirt requires the prefix.
-fn libvirt_alias(guest: &PortConfig) -> String {
-    format!("ua-heddle-{}", guest.name)
+/// libvirt requires the prefix, and silently drops an alias with a dot. The hash keeps the alias of
+/// `a.b` apart from that of `a-b`.
+fn libvirt_alias(name: &str) -> String {
+    match name.contains('.') {
+        true => format!("ua-heddle-{}-{:08x}", name.replace('.', "-"), fnv1a(name.bytes()) >> 32),
+        false => format!("ua-heddle-{name}"),
+    }
 }
 
 /// The EAL's arguments; `None` for a guest with a TAP. Without `--single-file-segments`, each huge
@@ -137,6 +142,14 @@ fn qemu_version(output: &str) -> Option<[u32; 2]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn libvirt_aliases_have_no_dots_and_differ() {
+        let aliases = ["web-a-b", "web.a-b", "web-a.b", "web.a.b"].map(libvirt_alias);
+        assert_eq!(aliases[0], "ua-heddle-web-a-b");
+        assert!(aliases.iter().all(|alias| !alias.contains('.')), "{aliases:?}");
+        assert_eq!(std::collections::BTreeSet::from(aliases).len(), 4);
+    }
 
     #[test]
     fn qemus_version_is_compared_by_number() {

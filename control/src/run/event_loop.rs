@@ -26,7 +26,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, 
 use super::api_server::ApiServer;
 use super::cni::{self, CniConfig};
 use super::docker::DockerTasks;
-use super::pacing::{Pacing, RECONCILE_INTERVAL};
+use super::pacing::Pacing;
 use super::{RunError, spoofing};
 
 /// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
@@ -122,7 +122,6 @@ impl EventLoop {
     async fn handle_events(&mut self) -> Result<ShutdownMode, SwitchError> {
         let daemon = Rc::clone(&self.api.daemon);
         let shutdown = daemon.borrow().shutdown_signal();
-        let mut reconcile = timer(RECONCILE_INTERVAL);
         let mut housekeeping = timer(HOUSEKEEPING_INTERVAL);
         let igmp_reports = daemon.borrow().switch().plane.multicast_signal();
         let mut snooped_at = Instant::now();
@@ -139,8 +138,7 @@ impl EventLoop {
                 daemon.borrow_mut().resign();
                 return Ok(mode);
             }
-            let is_idle =
-                pacing.is_idle(daemon.borrow().switch()) && !daemon.borrow().has_failover();
+            let pass_due = pacing.next_pass(&daemon.borrow()).map(Instant::from_std);
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
             let prober = daemon.borrow().switch().prober().cloned();
             let probe_due = daemon.borrow().next_reachability_probe();
@@ -166,10 +164,12 @@ impl EventLoop {
                 () = sleep_until(rollback_due.unwrap_or(snooped_at)), if rollback_due.is_some() && stop.is_none() => {
                     drop(spawn_local(log_rollback_error(graceful::roll_back(&daemon))));
                 }
-                () = pacing.change_signal.notified() => pacing.postpone_idle(),
-                _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().reconcile_devices()?,
+                () = pacing.change_signal.notified() => pacing.note_change(),
+                () = sleep_until(pass_due.unwrap_or(snooped_at)), if pass_due.is_some() => {
+                    pacing.run_pass(&mut daemon.borrow_mut())?;
+                }
                 _ = housekeeping.tick() => {
-                    do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;
+                    do_housekeeping(&mut daemon.borrow_mut(), &mut pacing)?;
                     self.cni.iter_mut().for_each(|cni| cni.reconcile(&daemon.borrow()));
                 }
                 event = next_path_event(prober) => daemon.borrow_mut().switch_mut().handle_path_event(event)?,
@@ -283,11 +283,9 @@ fn serve_sessions(daemon: &mut Daemon, readiness: &pipe::Receiver) -> Result<(),
     readiness.try_io(serve).unwrap_or(Ok(()))
 }
 
-fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
+fn do_housekeeping(daemon: &mut Daemon, pacing: &mut Pacing) -> Result<(), SwitchError> {
     feed_watchdog();
-    if is_idle {
-        daemon.reconcile_devices()?;
-    }
+    pacing.run_pass_if_idle(daemon)?;
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }

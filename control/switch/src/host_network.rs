@@ -20,13 +20,14 @@ pub use hostnet::FloatingAddress;
 use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, HostSetup};
 use ipnet::IpNet;
+use model::check::Warning;
 use model::device_location::DeviceLocation;
 use model::objects::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 
 use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
-use crate::part::{Context, Part, Phase, Transition};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View};
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
 use crate::{Switch, SwitchError, compile};
 pub use networks::may_have_backends;
@@ -195,6 +196,31 @@ impl Part for HostNetwork {
         }
         Ok(())
     }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        _: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        if step == Step::Settle { self.updater(context).maintain() } else { Ok(()) }
+    }
+
+    fn deadline(&self, _: Instant, _: View<'_>) -> Option<Instant> {
+        self.next_xdp_port_check
+    }
+
+    fn problems(&self, _: View<'_>) -> Vec<Warning> {
+        let to_warning = |(step, error)| {
+            Warning::new(
+                "host",
+                "network",
+                format!("cannot {step}: {error}"),
+                "run `heddle doctor`",
+            )
+        };
+        self.host.failures().map(to_warning).collect()
+    }
 }
 
 impl Switch {
@@ -317,7 +343,7 @@ impl HostUpdater<'_> {
     }
 
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.
-    pub(crate) fn maintain(&mut self) -> Result<(), SwitchError> {
+    fn maintain(&mut self) -> Result<(), SwitchError> {
         let now = Instant::now();
         let model = self.model;
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(model);

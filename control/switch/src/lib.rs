@@ -3,8 +3,8 @@
 //! [`plane`] starts the other threads: the workers, the host stack, DNS and the proxy for published
 //! ports.
 //!
-//! Six parts own the switch's state. Each takes a plan in the phases of `part`, in the order that
-//! `apply` states.
+//! Six parts own the switch's state. Each takes a plan in the phases of `part`, and follows the
+//! kernel in its steps, in the order that `apply` states.
 //!
 //! | part | state |
 //! |---|---|
@@ -17,12 +17,13 @@
 //!
 //! | other module | contents |
 //! |---|---|
-//! | `reconcile`, [`underlay_link`] | periodic maintenance, and changes of the host's devices |
+//! | [`underlay_link`] | the underlay's MTU and addresses, as an input of the plan |
 //! | `lifecycle` | the readiness gate, a hot restart, and `heddle stop --detach` |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`adjacency`], [`sa`], [`nat_traversal`], `host_routes` | the compiler's input beside the model: next hops, ESP SAs, NAT mappings, the host's routes |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, ports, XDP attach |
 //! | [`underlay_choice`] | the underlay's device, if the configuration names none |
+//! | `drift` | what other programs have changed on heddle's devices, and how it is undone |
 //! | `lasting_table` | nftables tables that hold while heddle is down, and from the boot on |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //!
@@ -36,6 +37,7 @@ pub mod compile;
 pub mod connected_lans;
 pub mod cores;
 mod devices;
+mod drift;
 mod error;
 mod host_addresses;
 pub mod host_network;
@@ -47,7 +49,6 @@ mod lower_devices;
 pub mod nat_traversal;
 mod part;
 pub mod plane;
-mod reconcile;
 pub mod sa;
 mod services;
 mod shared_ports;
@@ -84,7 +85,7 @@ use devices::Devices;
 use host_network::HostNetwork;
 use isolation::Exposure;
 use lans::Lans;
-use part::Context;
+use part::{Context, Part, View};
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
 use services::Services;
@@ -258,6 +259,31 @@ impl Switch {
     /// The names of the ports of kind `device` whose frames can reach the host's stack, and why.
     pub fn exposed_ports(&self) -> impl Iterator<Item = (&str, &Exposure)> {
         self.devices.isolation.exposures()
+    }
+
+    /// Handles the requests on the ports' sessions. Returns false if there were none, after which
+    /// the caller waits for [more](crate::plane::Plane::session_readiness).
+    pub fn serve_sessions(&mut self) -> Result<bool, SwitchError> {
+        let had_requests = self.ports.serve_sessions(&self.plane)?;
+        if self.plane.mac_table.has_pending_flush() {
+            self.plane.sweep()?;
+        }
+        Ok(had_requests)
+    }
+
+    /// Adds readers to a saturated veth. Call it after each
+    /// [signal](crate::plane::Plane::saturation_signal).
+    pub fn rebalance_readers(&mut self) -> Result<(), SwitchError> {
+        Ok(self.ports.rebalance_readers(&self.plane, self.inventory.objects())?)
+    }
+
+    fn parts(&self) -> [&dyn Part; 6] {
+        [&self.access, &self.devices, &self.lans, &self.host_network, &self.tunnels, &self.services]
+    }
+
+    fn view(&self) -> View<'_> {
+        let Self { plane, ports, paths, .. } = self;
+        View { model: self.inventory.objects(), plane, ports, paths, instance: self.instance() }
     }
 
     /// Borrows the parts, and the state that they share.

@@ -149,12 +149,11 @@ impl Switch {
         let mut switch = Self::launch(config, None)?;
         let shared_link_alias = format!("{}{OUTSIDE}", switch.process.alias_prefix);
         let shared_link = find_in_host(&shared_link_alias);
-        for device in devices.iter().chain(&shared_link) {
-            if device.alias == shared_link_alias {
-                switch.host_network.clear(device);
-            }
-            switch.ports.clear(device.clone());
+        let devices = Vec::from_iter(devices.iter().cloned().chain(shared_link));
+        for device in devices.iter().filter(|device| device.alias == shared_link_alias) {
+            switch.host_network.clear(device);
         }
+        switch.ports.clear_all(devices);
         if let Err(error) = remove_forgotten(&switch.process.alias_prefix, |_| false) {
             tracing::warn!(%error, "cannot remove heddle's devices");
         }

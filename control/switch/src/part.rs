@@ -1,9 +1,14 @@
-//! What the parts of the switch share: the state that all of them use, and the phases in which
-//! each takes a plan.
+//! What the parts of the switch share: the state that all of them use, the phases in which each
+//! takes a plan, and the steps in which each follows the kernel and the time.
+
+use std::time::Instant;
 
 use config::Firewall;
+use dataplane::ids::PortId;
 use model::Inventory;
+use model::check::Warning;
 use model::objects::{Change, Model, Plan};
+use netdev::netlink::Events;
 use protocols::snooping::GroupUpdates;
 
 use crate::adjacency::{PeerPaths, Rerouted};
@@ -11,7 +16,7 @@ use crate::plane::{Plane, Ports};
 use crate::sa::static_keys::StaticSa;
 use crate::{SwitchError, compile};
 
-/// A part of the switch, which owns its state and keeps it in step with the model.
+/// A part of the switch, which owns its state and keeps it in step with the model and the kernel.
 pub(crate) trait Part {
     /// Does this part's work in one phase of a plan.
     fn follow(
@@ -20,6 +25,49 @@ pub(crate) trait Part {
         plan: &mut Transition,
         context: &mut Context<'_>,
     ) -> Result<(), SwitchError>;
+
+    /// Does this part's work in one step of a pass: it undoes what other programs have changed,
+    /// follows what they may change, and runs its timers.
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError>;
+
+    /// When this part needs the next pass, apart from that after an event and that of each second.
+    /// It returns `next_poll` while it waits for something that has no event.
+    fn deadline(&self, _next_poll: Instant, _view: View<'_>) -> Option<Instant> {
+        None
+    }
+
+    /// What does not work, such as a change by another program that this part must not or cannot
+    /// undo. It may query the kernel.
+    fn problems(&self, _view: View<'_>) -> Vec<Warning> {
+        Vec::new()
+    }
+}
+
+/// The steps of a pass between plans, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// The ports follow their devices. Those that are opened pass no packets yet.
+    Repair,
+    /// The tables have the ports' states, and the pass has the kernel's events.
+    Settle,
+    /// Ageing and sampling, in a pass of their own once a second.
+    Maintain,
+}
+
+/// A pass while it runs.
+#[derive(Default)]
+pub(crate) struct Pass {
+    /// The events of the host's namespace since the last pass.
+    pub events: Events,
+    /// The ports that [`Step::Repair`] has opened.
+    pub opened: Vec<PortId>,
+    /// A plan that has to follow the pass.
+    pub follow_up: Option<Plan>,
 }
 
 /// The phases of a plan, in order. `apply` says what happens between them.
@@ -86,6 +134,16 @@ pub(crate) struct Context<'a> {
     /// The prefix of the aliases of all devices that this instance creates.
     pub instance: &'a str,
     pub firewall: Firewall,
+}
+
+/// The shared state, for queries.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub model: &'a Model,
+    pub plane: &'a Plane,
+    pub ports: &'a Ports,
+    pub paths: &'a PeerPaths,
+    pub instance: &'a str,
 }
 
 impl<'a> Context<'a> {

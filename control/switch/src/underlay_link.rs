@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use dataplane::ids::Mtu;
-use model::Link;
+use model::{Inventory, Link};
 use netdev::netlink::monitor::LinkEvents;
 use netdev::netlink::{self, Netlink};
 
@@ -31,10 +31,13 @@ pub fn look_at(device: &str) -> Link {
     }
 }
 
-/// Whether the events concern the device with this name, or it is missing.
-pub(crate) fn may_have_changed(device: &str, events: &LinkEvents) -> bool {
+/// Whether the underlay's device differs from the one that was planned for. It is queried only if
+/// the events concern it, or it is missing.
+pub(crate) fn has_changed(inventory: &Inventory, events: &LinkEvents) -> bool {
+    let underlay = inventory.objects().underlay.as_ref().filter(|_| !events.is_empty());
+    let Some(device) = underlay.map(|underlay| &*underlay.spec.device) else { return false };
     let index = Netlink::open().ok().and_then(|netlink| netlink.index_of(device));
-    index.is_none_or(|index| events.concern(index))
+    index.is_none_or(|index| events.concern(index)) && look_at(device) != *inventory.link()
 }
 
 /// Whether an address is not link-local, so that peers on other links can reach it.

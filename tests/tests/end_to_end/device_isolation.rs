@@ -97,6 +97,23 @@ fn a_device_in_another_namespace_is_released_if_its_port_is_removed_while_heddle
     host.retry(PING_HOST);
 }
 
+#[test]
+fn a_removed_filter_is_attached_again_in_any_namespace() {
+    let testbed = start();
+    let [host] = &testbed.hosts;
+    host.run("ip netns add other && ip -n other link add vm1 up type veth peer name far");
+    host.run(CREATE_PORT);
+    host.run(
+        "heddle endpoint create vm1 --network default --kind device --device vm1 --netns other",
+    );
+    for (tc, device) in [("tc", "vm0"), ("tc -n other", "vm1")] {
+        let has_filter = format!("{tc} filter show dev {device} ingress | grep 'pref 2 .*handle'");
+        host.retry(&has_filter);
+        host.run(&format!("{tc} qdisc delete dev {device} clsact"));
+        host.retry(&has_filter);
+    }
+}
+
 fn start() -> Testbed<Lan<1>> {
     let testbed = Testbed::lan();
     let [host] = &testbed.hosts;

@@ -18,7 +18,14 @@ fn traffic_resumes_after_a_link_flap() {
         flap_link(&testbed, testbed.netns("b"), DEVICE);
         if kind != Kind::Tap {
             let (netns, switch_end) = heddle_end(&testbed, kind);
-            flap_link(&testbed, &netns, &switch_end.name);
+            if kind.is_precreated() {
+                flap_link(&testbed, &netns, &switch_end.name);
+            } else {
+                // heddle sets the end of its own veth up again.
+                netns.change_link(&switch_end.name, Netlink::set_down);
+                testbed.wait_for_log("restored a device that was set down");
+                wait_for_traffic(&testbed);
+            }
         }
         assert_idle(&mut testbed, kind, 0);
     }

@@ -50,6 +50,8 @@ fn endpoints_and_the_host_share_one_mac_address() {
 
     set_allowed_mac("02:00:00:00:00:12");
     check();
+    host.run("tc qdisc delete dev eth0 clsact");
+    check();
     host.kill_and_wait("heddle", "KILL");
     host.start_heddle();
     check();

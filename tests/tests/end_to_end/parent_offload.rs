@@ -49,11 +49,31 @@ fn lan_flows_are_offloaded_and_removing_the_network_restores_the_parent_device()
 }
 
 #[test]
-fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
+fn removed_tc_program_of_the_parent_is_attached_again() {
     let (testbed, _outside) = start();
-    let mut stream = open_offloaded(&testbed, V4);
+    let stream = open_offloaded(&testbed, V4);
     testbed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
+    testbed.wait_until_offloaded(stream);
+}
+
+#[test]
+fn workers_take_over_while_another_filter_has_the_place_of_the_parents_tc_program() {
+    let (mut testbed, _outside) = start();
+    let mut stream = open_offloaded(&testbed, V4);
+    let pid = testbed.switch().pid();
+    let host = testbed.host();
+    while_stopped(pid, || {
+        host.sh(&format!(
+            "tc qdisc delete dev {NIC} clsact; tc qdisc add dev {NIC} clsact
+             tc filter add dev {NIC} ingress prio 1 u32 match ip dst 198.51.100.67/32"
+        ))
+    });
     assert!(testbed.worker_packets(&mut stream, ROUND_TRIPS) >= ROUND_TRIPS);
+    let is_named = || testbed.run("status").contains("tc filter");
+    wait_until("`status` names the filter", is_named);
+    host.sh(&format!("tc filter delete dev {NIC} ingress prio 1"));
+    testbed.wait_until_offloaded(stream);
+    assert!(!is_named());
 }
 
 #[test]

@@ -25,8 +25,9 @@ use crate::routes::{self, Candidate, Choice, Conflict, MainTable};
 use crate::ruleset::TableWithSets;
 use crate::{Forward, HostSetup, forwarding, link};
 
-/// Interval at which the tables and sysctls are checked, and failed steps are repeated.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the tables and sysctls are checked, and failed steps are repeated. It is
+/// below the second between the passes of an idle switch, so that each of those checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(800);
 /// After a maintenance pass, the next is delayed by the pass's duration times this factor, up to
 /// [`MAX_BACKOFF`]. Listing routes or conntrack entries is slow on some hosts.
 const BACKOFF_FACTOR: u32 = 10;
@@ -93,6 +94,11 @@ impl Host {
     /// The setup that is applied, if there is one.
     pub fn applied(&self) -> Option<&HostSetup> {
         self.setup.as_ref()
+    }
+
+    /// The steps that keep failing, each with its error.
+    pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.step_errors.iter().map(|(step, error)| (*step, &**error))
     }
 
     /// Sets the names of the networks' devices, for the next [`Host::choose_routes`].
@@ -322,7 +328,12 @@ impl Host {
             conflicts.values().any(|cause| matches!(cause, Conflict::Route(_)));
         let may_be_resolved = !changes.links.is_empty() && has_route_conflict;
         let routes_changed = changes.any_route || may_be_resolved || routes.any(is_relevant);
-        let link_changed = self.link_ifindex.is_some_and(|index| changes.links.contains(&index));
+        // A device that was renamed may have its name back.
+        let lacks_device = self.setup.as_ref().is_some_and(|setup| {
+            self.link_ifindex.is_none() || !self.devices.has_all(&setup.devices)
+        });
+        let link_changed = self.link_ifindex.is_some_and(|index| changes.links.contains(&index))
+            || lacks_device && !changes.links.is_empty();
         (self.devices.handle_link_events(&changes.links) || link_changed, routes_changed)
     }
 

@@ -248,11 +248,11 @@ impl Snooper {
         }
     }
 
-    /// Whether a membership expires, or a group-specific query is due, before `time`. General
-    /// queries are ignored: they are less urgent, and with many peers one is always due soon.
-    pub fn has_member_timer_before(&self, time: Duration) -> bool {
-        let mut timers = self.cx.timers.iter().take_while(|(due, _)| *due < time);
-        timers.any(|(_, (timer, _))| matches!(timer, Timer::Member(..)))
+    /// When the next membership expires or group-specific query is due, if that is before `limit`.
+    /// General queries are ignored: they are less urgent, and with many peers one is always due soon.
+    pub fn member_deadline(&self, limit: Duration) -> Option<Duration> {
+        let mut timers = self.cx.timers.iter().take_while(|(due, _)| *due < limit);
+        timers.find(|(_, (timer, _))| matches!(timer, Timer::Member(..))).map(|(due, _)| due)
     }
 
     /// Runs the expired timers.

@@ -12,6 +12,7 @@ mod way_out;
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use config::Mobility;
 use dataplane::ids::PortId;
@@ -24,7 +25,7 @@ use protocols::dns::access::Treatment;
 
 use crate::adjacency::PeerPaths;
 use crate::compile::policy;
-use crate::part::{Context, Part, Phase, Transition};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View};
 use crate::plane::Plane;
 use crate::{Switch, SwitchError};
 use log::{ConnectionLog, EndpointFilter};
@@ -180,34 +181,41 @@ impl Part for AccessControl {
         }
         Ok(())
     }
-}
 
-impl AccessControl {
-    /// Reads new connections, and follows the host's addresses.
-    pub(crate) fn reconcile(
+    fn reconcile(
         &mut self,
-        has_link_events: bool,
+        step: Step,
+        pass: &mut Pass,
         context: &mut Context<'_>,
     ) -> Result<(), SwitchError> {
-        self.log.read(context.plane, context.model(), context.paths, None);
-        self.are_addresses_current &= !has_link_events;
-        if self.read_host_addresses(context.paths)
-            && context.model().extended_endpoints().next().is_some()
-        {
-            publish_policies(context)?;
+        match step {
+            Step::Repair => {}
+            Step::Settle => {
+                self.log.read(context.plane, context.model(), context.paths, None);
+                self.are_addresses_current &= pass.events.links.is_empty();
+                if self.read_host_addresses(context.paths)
+                    && context.model().extended_endpoints().next().is_some()
+                {
+                    publish_policies(context)?;
+                }
+            }
+            Step::Maintain => {
+                let mut dns = context.plane.dns_server().access().lock();
+                if !std::mem::replace(&mut self.has_started, true) {
+                    dns.complete_start();
+                }
+                dns.maintain();
+            }
         }
         Ok(())
     }
 
-    /// Call it about once a second.
-    pub(crate) fn maintain(&mut self, plane: &Plane) {
-        let mut dns = plane.dns_server().access().lock();
-        if !std::mem::replace(&mut self.has_started, true) {
-            dns.complete_start();
-        }
-        dns.maintain();
+    fn deadline(&self, next_poll: Instant, _: View<'_>) -> Option<Instant> {
+        self.log.is_busy().then_some(next_poll)
     }
+}
 
+impl AccessControl {
     /// Applies `changes` to all that has to precede the tables of `next`.
     fn prepare(&mut self, changes: &[Change], next: &Model, context: &mut Context<'_>) {
         self.log.read(context.plane, context.model(), context.paths, Some(next));

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use config::{Firewall, PortDevice};
 use model::objects::{Change, Endpoint, Model};
-use netdev::netlink::LinkEvents;
+use netdev::netlink::Events;
 use thiserror::Error;
 
 use crate::lasting_table::instance_hash;
@@ -98,14 +98,14 @@ impl Isolation {
         self.is_outdated
     }
 
-    /// Updates the kernel. `events` are those of the host's namespace; the others are not
-    /// monitored, so they are always checked.
-    pub(crate) fn reconcile(&mut self, events: &LinkEvents, firewall: Firewall) {
+    /// Updates the kernel. `events` are those of the host's namespace; the others are always
+    /// checked.
+    pub(crate) fn reconcile(&mut self, events: &Events, firewall: Firewall) {
         let is_outdated = std::mem::take(&mut self.is_outdated);
         for (path, namespace) in &mut self.namespaces {
             match path {
                 Some(path) => namespace.reconcile(&self.filter, Some(path), None),
-                None if is_outdated || !events.is_empty() => {
+                None if is_outdated || !events.links.is_empty() || !events.filters.is_empty() => {
                     namespace.reconcile(&self.filter, None, Some(events));
                 }
                 None => {}

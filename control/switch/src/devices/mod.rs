@@ -5,15 +5,15 @@ pub mod isolation;
 mod parents;
 mod ports;
 
-use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Instant;
 
-use dataplane::ids::PortId;
+use model::check::Warning;
 use model::objects::{Change, Model};
-use netdev::netlink::LinkEvents;
+use netdev::netlink::Events;
 
 use crate::SwitchError;
-use crate::part::{Context, Part, Phase, Transition, affects_ports};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
 use crate::plane::reply_routes::ReplyRoutes;
 use isolation::Isolation;
 use parents::Parents;
@@ -58,6 +58,38 @@ impl Part for Devices {
         }
         Ok(())
     }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        match step {
+            Step::Repair => self.repair(pass, context)?,
+            Step::Settle => self.settle(pass, context),
+            Step::Maintain => {
+                context.plane.sweep()?;
+                context.plane.count_slow_path_drops();
+                context.ports.count_unread_frames();
+                parents::isolated_hosts::update(context)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn deadline(&self, next_poll: Instant, View { plane, ports, .. }: View<'_>) -> Option<Instant> {
+        let has_flows = plane.offloaded().is_some_and(|sweeper| sweeper.has_active_flows());
+        (has_flows || ports.iter().any(|(_, port)| port.needs_polling())).then_some(next_poll)
+    }
+
+    fn problems(&self, View { model, ports, .. }: View<'_>) -> Vec<Warning> {
+        let of_ports = ports.iter().filter_map(|(_, port)| {
+            let (problem, fix) = port.foreign_change()?;
+            Some(Warning::new("port", &port.label(model), problem, fix))
+        });
+        of_ports.chain(self.parents.problems()).collect()
+    }
 }
 
 impl Devices {
@@ -69,43 +101,6 @@ impl Devices {
         }
     }
 
-    /// Reconciles the ports with the kernel's devices. Returns the link events of the host's
-    /// namespace, and the ports that were opened, which still need [`Self::activate`].
-    pub(crate) fn reconcile(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Result<(LinkEvents, Vec<PortId>), SwitchError> {
-        // Only the devices with events are queried. A query waits for the RTNL lock, which a
-        // starting container holds for many milliseconds.
-        let (events, opened) = context.ports.reconcile(context.plane)?;
-        self.reconcile_isolation(&events, context);
-        let is_transit_changed = context.plane.transit_index().is_some_and(|id| events.concern(id));
-        if !opened.is_empty() {
-            context.plane.prepare_tunnels(context.ports, context.model())?;
-        }
-        context.plane.prepare_offload(context.ports, context.model());
-        context.plane.update_offload_ports(context.ports, is_transit_changed)?;
-        Ok((events, opened))
-    }
-
-    /// Lets reopened ports pass packets. Offloaded flows must no longer lead to the devices that
-    /// these ports had before.
-    pub(crate) fn activate(opened: &[PortId], context: &mut Context<'_>) {
-        context.ports.raise_carriers(context.plane, opened);
-        context.ports.store_queues(context.plane);
-        context.ports.restore_unused_devices(context.plane);
-    }
-
-    /// Restores the routes and filters that other programs have changed, and updates the filters'
-    /// learned addresses.
-    pub(crate) fn repair(&mut self, has_link_events: bool, context: &Context<'_>) {
-        self.reply_routes.install(context.instance, context.model());
-        if has_link_events {
-            self.parents.apply(context.model(), context.plane, context.ports, true);
-        }
-        self.parents.share_learned_macs(context.model(), context.plane, context.ports);
-    }
-
     /// Applies what had to wait for the end of a hot restart's old process.
     pub(crate) fn complete_hot_restart(&mut self, context: &Context<'_>) {
         self.parents.apply(context.model(), context.plane, context.ports, true);
@@ -114,14 +109,44 @@ impl Devices {
 
     /// Removes all ports, and restores the host's devices.
     pub(crate) fn remove_all(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
-        for port in Vec::from_iter(context.ports.iter().map(|(id, _)| *id)) {
-            context.ports.detach(context.plane, port)?;
-        }
+        let ports = Vec::from_iter(context.ports.iter().map(|(id, _)| *id));
+        context.ports.detach(context.plane, &ports)?;
         context.ports.restore_unused_devices(context.plane);
         self.parents.apply(&Model::default(), context.plane, context.ports, false);
         self.isolation.set_ports(&Model::default());
         self.update_isolation(context);
         Ok(())
+    }
+
+    /// Only the devices with events are queried. A query waits for the RTNL lock, which a starting
+    /// container holds for many milliseconds.
+    fn repair(&mut self, pass: &mut Pass, context: &mut Context<'_>) -> Result<(), SwitchError> {
+        (pass.events, pass.opened) = context.ports.reconcile(context.plane)?;
+        self.reconcile_isolation(&pass.events, context);
+        let (model, Context { plane, ports, .. }) = (context.model(), context);
+        if !pass.opened.is_empty() {
+            plane.prepare_tunnels(ports, model)?;
+        }
+        plane.prepare_offload(ports, model);
+        let is_transit_changed = plane.transit_index().is_some_and(|id| pass.events.concern(id));
+        plane.update_offload_ports(ports, is_transit_changed)?;
+        plane.age_flows();
+        Ok(())
+    }
+
+    /// Lets the opened ports pass packets, now that no offloaded flow leads to their former devices.
+    /// Then it restores the routes and filters beside the ports.
+    fn settle(&mut self, Pass { events, opened, .. }: &Pass, context: &mut Context<'_>) {
+        let (model, Context { plane, ports, instance, .. }) = (context.model(), context);
+        ports.raise_carriers(plane, opened);
+        ports.store_queues(plane);
+        ports.restore_unused_devices(plane);
+        self.reply_routes.install(instance, model);
+        if !events.links.is_empty() || !events.filters.is_empty() {
+            self.parents.forget_filters(&events.filters);
+            self.parents.apply(model, plane, ports, true);
+        }
+        self.parents.share_learned_macs(model, plane, ports);
     }
 
     /// The kernel's filters and routes precede the ports, so that a port's first frame meets them.
@@ -146,11 +171,11 @@ impl Devices {
 
     fn update_isolation(&mut self, context: &Context<'_>) {
         if self.isolation.is_outdated() {
-            self.reconcile_isolation(&LinkEvents::Of(BTreeSet::new()), context);
+            self.reconcile_isolation(&Events::default(), context);
         }
     }
 
-    fn reconcile_isolation(&mut self, events: &LinkEvents, context: &Context<'_>) {
+    fn reconcile_isolation(&mut self, events: &Events, context: &Context<'_>) {
         // A hot restart can still fail, and the old process does not know of new filters.
         if !context.plane.is_taking_over() {
             self.isolation.reconcile(events, context.firewall);

@@ -5,6 +5,7 @@
 mod bridge;
 mod filters;
 mod ipvlan;
+pub(super) mod isolated_hosts;
 mod learning;
 mod macvlan;
 
@@ -12,7 +13,9 @@ use std::path::Path;
 
 use base::hash::fnv1a;
 use dataplane::time::Tick;
+use model::check::Warning;
 use model::objects::Model;
+use netdev::netlink::LinkEvents;
 
 use crate::plane::{Plane, Port, Ports};
 use bridge::Bridges;
@@ -34,11 +37,8 @@ pub(crate) struct Parents {
 impl Parents {
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
         let hash = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default();
-        let ipvlan_filters =
-            Filters { handle: hash << 2 | 2, record_dir: state.join("ipvlan"), applied: None };
-        let filters =
-            Filters { handle: (hash | 1) << 2, record_dir: state.join("macvlan"), applied: None };
-        let macvlans = Macvlans::new(filters);
+        let ipvlan_filters = Filters::new(hash << 2 | 2, state.join("ipvlan"));
+        let macvlans = Macvlans::new(Filters::new((hash | 1) << 2, state.join("macvlan")));
         Self { bridges: Bridges::new(instance), ipvlan_filters, macvlans, listed_at: None }
     }
 
@@ -57,6 +57,19 @@ impl Parents {
             self.macvlans.update(model, ports);
         }
         ipvlan::update(&mut self.ipvlan_filters, model);
+    }
+
+    /// Makes the next [`Self::apply`] attach the filters of these parents again.
+    pub(crate) fn forget_filters(&mut self, parents: &LinkEvents) {
+        self.ipvlan_filters.forget(|(parent, _)| parents.concern(parent.index));
+        self.macvlans.filters.forget(|members| parents.concern(members.parent));
+    }
+
+    /// The bridges and filters that could not be set up.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Warning> {
+        let filters = self.ipvlan_filters.errors.iter().chain(&self.macvlans.filters.errors);
+        let errors = filters.chain(&self.bridges.errors);
+        errors.map(|(device, error)| Warning::new("device", device, error, "run `heddle doctor`"))
     }
 
     /// Exchanges learned MAC addresses between the FDB and the kernel's side of each parent.

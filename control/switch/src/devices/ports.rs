@@ -19,19 +19,22 @@ pub(super) fn remove(
 ) -> Result<(), WorkerError> {
     // Stop mirroring to removed ports before their numbers are reused.
     ports.update_mirrors(plane, next)?;
+    let mut removed_ports = Vec::new();
     for change in removals {
         feed_watchdog();
         match change {
             Change::EndpointRemoved(endpoint) => {
-                ports.remove_endpoint(plane, instance, next, endpoint)?;
+                ports.release_if_moving(plane, instance, next, endpoint)?;
+                removed_ports.push(endpoint.id);
             }
             Change::NetworkRemoved(network) => plane.detach_gateway(network)?,
-            Change::UplinkRemoved(uplink) => ports.detach(plane, uplink.id)?,
+            Change::UplinkRemoved(uplink) => removed_ports.push(uplink.id),
             Change::PeerRemoved(peer) => plane.detach_tunnel(peer.id)?,
-            Change::UnderlayRemoved(underlay) => ports.detach(plane, underlay.id)?,
+            Change::UnderlayRemoved(underlay) => removed_ports.push(underlay.id),
             _ => {}
         }
     }
+    ports.detach(plane, &removed_ports)?;
     update_shared_devices(ports, plane, instance, removals, next)
 }
 

@@ -47,8 +47,8 @@ pub(crate) fn store(state_dir: &Path, addresses: Option<&LanAddresses>) {
 pub(crate) struct Detectors(BTreeMap<(SegmentId, IpAddr), Detector>);
 
 impl Detectors {
-    pub(crate) fn needs_polling(&self) -> bool {
-        self.0.values().any(Detector::needs_polling)
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = Instant> {
+        self.0.values().filter_map(Detector::deadline)
     }
 
     /// Whether a network has an address that must not be sent to its LAN yet.

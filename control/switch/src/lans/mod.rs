@@ -26,8 +26,7 @@ use pipelines::tables::conntrack::Phase as TcpPhase;
 use protocols::guest::notice::Notice;
 use protocols::snooping::{Outgoing, Snooper};
 
-use crate::part::{Context, Part, Phase, Transition, affects_ports};
-use crate::plane::Plane;
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
 use crate::{Switch, SwitchError};
 pub use addresses::init_state;
 use dropping::Dropping;
@@ -167,15 +166,13 @@ impl Switch {
         &self.lans.loops
     }
 
-    /// The ports and tunnels that have received frames above an MTU in the last minute, each with
-    /// the number of those frames.
-    pub fn oversized_frames(&self) -> impl Iterator<Item = (PortId, u64)> {
-        self.lans.dropping.oversized()
-    }
-
-    /// The ports whose LAN has recently used the host as its router, with the number of packets.
-    pub fn unrouted_packets(&self) -> impl Iterator<Item = (PortId, u64)> {
-        self.lans.dropping.unrouted()
+    /// The ports and tunnels that have dropped frames for a reason in the last minute, each with the
+    /// number of those. Only some [reasons](dropping) are recorded.
+    pub fn recent_drops(
+        &self,
+        reason: dataplane::drops::Reason,
+    ) -> impl Iterator<Item = (PortId, u64)> {
+        self.lans.dropping.recent(reason)
     }
 
     /// The ports and tunnels that drop nearly all that they receive.
@@ -215,6 +212,36 @@ impl Part for Lans {
         }
         Ok(())
     }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        let model = context.model();
+        match step {
+            Step::Repair => self.update_link_states(context),
+            Step::Settle => {
+                self.vip_routes.note_events(&pass.events);
+                multicast::update_ports(&mut self.snooper, model, context)
+            }
+            Step::Maintain => {
+                let Context { plane, ports, .. } = &*context;
+                self.duplicates.read_events(plane.duplicates(), model, plane.now().tick());
+                self.dropping.sample(plane, ports, model);
+                self.loops.probe(plane, ports, model, &self.duplicates);
+                self.update_link_states(context)
+            }
+        }
+    }
+
+    fn deadline(&self, next_poll: Instant, view: View<'_>) -> Option<Instant> {
+        let now = Duration::from(view.plane.now());
+        let timer = self.snooper.member_deadline(now + Duration::from_secs(1));
+        let timer = timer.map(|due| Instant::now() + due.saturating_sub(now));
+        self.services.deadlines(next_poll).chain(timer).min()
+    }
 }
 
 impl Lans {
@@ -224,31 +251,7 @@ impl Lans {
         Self { services, vip_routes, snooper: Snooper::new(seed), duplicates, loops, dropping }
     }
 
-    /// Call it about once a second.
-    pub(crate) fn maintain(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
-        let model = context.model();
-        let Context { plane, ports, .. } = &*context;
-        self.duplicates.read_events(plane.duplicates(), model, plane.now().tick());
-        self.dropping.sample(plane, ports, model);
-        self.loops.probe(plane, ports, model, &self.duplicates);
-        self.update_link_states(context)
-    }
-
-    pub(crate) fn update_link_states(&self, context: &mut Context<'_>) -> Result<(), SwitchError> {
+    fn update_link_states(&self, context: &mut Context<'_>) -> Result<(), SwitchError> {
         link_states::update(&self.loops, context.model(), context)
-    }
-
-    /// Tells the snooper which ports are open and which peers are reachable.
-    pub(crate) fn update_snooped_ports(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        multicast::update_ports(&mut self.snooper, context.model(), context)
-    }
-
-    /// Whether a timer is due within a second.
-    pub(crate) fn needs_polling(&self, plane: &Plane) -> bool {
-        let deadline = Duration::from(plane.now()) + Duration::from_secs(1);
-        self.snooper.has_member_timer_before(deadline) || self.services.needs_polling()
     }
 }

@@ -43,13 +43,14 @@ struct LanTimers {
 }
 
 impl LanServices {
-    /// Whether a probe, an announcement or an answer is due within a second.
-    pub(crate) fn needs_polling(&self) -> bool {
-        let is_pending = |timers: &LanTimers| {
-            timers.held_vips.values().any(Announcements::is_pending)
-                || timers.next_hops.values().any(Solicitations::is_first_pending)
-        };
-        self.detectors.needs_polling() || self.networks.values().any(is_pending)
+    /// When probes, announcements and solicitations are due. Workers signal no answer, so that to a
+    /// first solicitation is read at `next_poll`.
+    pub(super) fn deadlines(&self, next_poll: Instant) -> impl Iterator<Item = Instant> {
+        let of_networks = self.networks.values().flat_map(move |timers| {
+            let hops = timers.next_hops.values().map(move |hop| hop.deadline(next_poll));
+            timers.held_vips.values().filter_map(Announcements::deadline).chain(hops)
+        });
+        self.detectors.deadlines().chain(of_networks)
     }
 
     /// The next hops that have left several solicitations unanswered, each after its network.

@@ -14,11 +14,12 @@ use std::time::{Duration, Instant};
 
 use base::hash::fnv1a;
 use dataplane::port::tap::device as tap;
-use netdev::netlink::Netlink;
+use netdev::netlink::{Events, Netlink};
 
 use crate::Switch;
+use crate::drift::Expected;
 
-/// How often the kernel's tables are read, to restore what another program has removed.
+/// How often the kernel's tables are read without an event, such as after `ip route replace`.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A table, and a VIP.
@@ -28,6 +29,7 @@ type Error = Box<dyn std::error::Error>;
 #[derive(Debug, Default)]
 pub(super) struct VipRoutes {
     queue: Option<OwnedFd>,
+    index: Option<u32>,
     routes: BTreeSet<Route>,
     next_read: Option<Instant>,
     error: Option<String>,
@@ -105,6 +107,13 @@ impl VipRoutes {
         open().unwrap_or_default()
     }
 
+    /// Makes the next update read the routes if their device has had an event.
+    pub(super) fn note_events(&mut self, events: &Events) {
+        if self.index.is_some_and(|index| events.concern(index)) {
+            self.next_read = None;
+        }
+    }
+
     fn update(
         &mut self,
         name: &str,
@@ -131,9 +140,13 @@ impl VipRoutes {
             self.queue = Some(tap::open_as_hypervisor(name, true)?);
         }
         let mut netlink = Netlink::open()?;
-        let link = netlink.link(name)?.ok_or_else(|| format!("{name} was renamed"))?;
-        if !link.up {
-            netlink.set_up(link.index)?;
+        let current_name = self.queue.as_ref().and_then(|queue| tap::name(queue.as_fd()));
+        let link = netlink.link(current_name.as_deref().unwrap_or(name))?;
+        let link = link.ok_or_else(|| format!("{name} was moved to another namespace"))?;
+        self.index = Some(link.index);
+        let expected = Expected { name: name.to_owned(), ..Expected::default() };
+        if let Some(failure) = expected.restore(&mut netlink, &link)?.failure {
+            return Err(format!("{name} {failure}").into());
         }
         if is_read_due {
             let tables = BTreeSet::from_iter(desired.union(&self.routes).map(|(table, _)| *table));

@@ -61,8 +61,7 @@ impl<C: Contents> LastingTable<C> {
     /// Installs the table, or removes it if there are no `contents`. It also restores a table that
     /// another program has flushed.
     pub(crate) fn apply(&mut self, contents: Option<C>) {
-        let is_applied = !self.is_outdated && self.applied == contents;
-        if is_applied && (contents.is_none() || !self.was_flushed()) {
+        if self.applied == contents && !self.is_lost() {
             return;
         }
         let result = match &contents {
@@ -74,6 +73,12 @@ impl<C: Contents> LastingTable<C> {
             tracing::warn!(table = self.name, error, "cannot update the nftables table");
         }
         (self.applied, self.is_outdated, self.error) = (contents, false, error);
+    }
+
+    /// Whether the kernel may lack the table of the last update, or have another one.
+    pub(crate) fn is_lost(&mut self) -> bool {
+        self.is_outdated = self.is_outdated || self.applied.is_some() && self.was_flushed();
+        self.is_outdated
     }
 
     /// Makes the next [`Self::apply`] repeat an update that has failed.

@@ -1,6 +1,7 @@
 //! Configures an endpoint's device inside its container (name, MAC, MTU, addresses, routes), finds
 //! it again after a restart, and removes it.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use netdev::netns::{self, Netns};
 use thiserror::Error;
 
 use super::io_backend::IoBackendError;
+use crate::drift::{Expected, is_link_local};
 use crate::stable_text::StableText;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +68,16 @@ impl DeviceConfig {
 
     pub(super) fn port_name(&self) -> &str {
         self.alias.strip_prefix(&self.instance).unwrap_or_default()
+    }
+
+    /// Only the name and the alias.
+    pub(super) fn identity(&self) -> Expected<'_> {
+        Expected { name: self.name.clone(), alias: Some(&self.alias), ..Expected::default() }
+    }
+
+    /// Whether it is a network's host port or the shared link, whose addresses `hostnet` manages.
+    pub(super) fn is_networks_device(&self) -> bool {
+        Outside::is_host_port(self.port_name()) || self.port_name() == OUTSIDE
     }
 
     pub(super) fn location_in(&self, netns: &Path) -> DeviceLocation {
@@ -160,30 +172,22 @@ pub(super) fn open_netlink(netns: &Netns) -> Result<Netlink, DeviceError> {
     Ok(netns.within(Netlink::open)??)
 }
 
-pub(super) fn delete_links(
-    netlink: &mut Netlink,
-    is_stale: impl Fn(&Link) -> bool,
-) -> Result<(), netlink::Error> {
-    netlink.links()?.into_iter().filter(is_stale).try_for_each(|link| netlink.delete(link.index))
-}
-
 pub(super) fn find_link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceError> {
     netlink.link(name)?.ok_or_else(|| DeviceError::Vanished(name.to_owned()))
 }
 
-/// Removes the device if it exists, even if the container has renamed it.
-pub(super) fn remove_device(location: &DeviceLocation) -> Result<(), DeviceError> {
-    let mut netlink = match Netns::open(&location.netns) {
-        // The device was deleted with its namespace.
+/// Removes the devices of a namespace that have these aliases, even if they were renamed.
+pub(super) fn remove_devices(netns: &Path, aliases: &BTreeSet<&str>) -> Result<(), DeviceError> {
+    let mut netlink = match Netns::open(netns) {
+        // The devices were deleted with their namespace.
         Err(error) if error.is_gone() => return Ok(()),
         netns => open_netlink(&netns?)?,
     };
-    for link in netlink.links()?.iter().filter(|link| link.alias.as_ref() == Some(&location.alias))
-    {
+    let has_alias = |link: &Link| link.alias.as_deref().is_some_and(|it| aliases.contains(it));
+    for link in netlink.links()?.into_iter().filter(has_alias) {
         netlink.remove_source_routes(link.index)?;
-        netlink.delete(link.index)?;
     }
-    Ok(())
+    Ok(netlink.delete_all(has_alias)?)
 }
 
 /// Configures a device and sets it up. Settings that are already correct are not touched.
@@ -220,12 +224,10 @@ pub(super) fn configure_link(
         netlink.remove_queue(link.index)?;
     }
     netlink.set_queue_length(link.index, TX_QUEUE_LEN)?;
-    // `hostnet` manages the addresses of the host's own devices.
-    let port_name = config.port_name();
-    if Outside::is_host_port(port_name) && !link.up {
+    if Outside::is_host_port(config.port_name()) && !link.up {
         hostnet::prepare_device(&config.name);
     }
-    if Outside::is_host_port(port_name) || port_name == OUTSIDE {
+    if config.is_networks_device() {
         return Ok(());
     }
     for stale in stale_addresses(&netlink.marked_addresses(link.index)?, &config.addresses) {
@@ -295,10 +297,6 @@ pub(super) fn set_up(
 fn change_mac(netlink: &mut Netlink, link: &Link, mac: MacAddr) -> Result<(), DeviceError> {
     netlink.set_mac(link.index, mac)?;
     Ok(netlink.renew_link_local(link.index, mac)?)
-}
-
-fn is_link_local(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 #[cfg(test)]

@@ -12,9 +12,7 @@ use dataplane::port::tap::device;
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns};
 
-use super::device::{
-    DeviceConfig, DeviceError, configure_link, delete_links, find_old_link, open_netlink,
-};
+use super::device::{DeviceConfig, DeviceError, configure_link, find_old_link, open_netlink};
 use super::frame_match::FrameMatch;
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
@@ -22,6 +20,7 @@ use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::PortResources;
 use super::tap::{self, Opened};
 use super::veth;
+use crate::drift::Expected;
 use crate::stable_text::StableText;
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -65,6 +64,10 @@ impl DeviceKind for EngineDevice {
         }
         let Some((netns, link)) = self.locate_device()? else { return Ok(()) };
         Ok(open_netlink(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
+    }
+
+    fn own_device(&self) -> Option<Expected<'_>> {
+        self.veth_io.map(|_| veth::expected_heddle_end(&self.config))
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
@@ -169,9 +172,8 @@ impl EngineDevice {
 /// Deletes TAPs and veths in the current namespace whose alias is `prefix` followed by an unknown
 /// endpoint name. They are left over from a process that died.
 pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result<(), DeviceError> {
-    Ok(delete_links(&mut Netlink::open()?, |link| {
-        created_name(link, prefix).is_some_and(|name| !is_known(name))
-    })?)
+    Ok(Netlink::open()?
+        .delete_all(|link| created_name(link, prefix).is_some_and(|name| !is_known(name)))?)
 }
 
 /// The rest of the alias of a TAP or veth that the instance with this alias prefix has created.

@@ -20,10 +20,13 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::{PortResources, PortResourcesError};
+use crate::drift::Expected;
 use crate::stable_text::StableText;
 
 /// The namespace of guests' TAPs in the store.
 pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
+/// The handle of the tc filter that discards a guest's frames behind heddle's sockets.
+const ISOLATION_FILTER: u32 = 1;
 
 /// A TAP that heddle creates in the host's namespace for a hypervisor.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +61,7 @@ impl DeviceKind for GuestDevice {
         }
         let index = find_link(&mut netlink, &self.config.name)?.index;
         // Whatever is not offloaded ends here, so the host's stack gets no frame of the guest.
-        isolate::attach_last(&mut netlink, index, 1)?;
+        isolate::attach_last(&mut netlink, index, ISOLATION_FILTER)?;
         let link = self.configure(&mut netlink)?;
         let backend = queues.open_backend(&netns, &link, FrameMatch::all(Io::AfPacket))?;
         Ok(Device::Socket {
@@ -90,6 +93,15 @@ impl DeviceKind for GuestDevice {
 
     fn reconfigure(&self, _: &PortResources) -> Result<(), DeviceError> {
         self.configure(&mut Netlink::open()?).map(drop)
+    }
+
+    /// The TAP's MAC address is not the guest's, so any will do.
+    fn own_device(&self) -> Option<Expected<'_>> {
+        Some(Expected {
+            min_mtu: Some(self.config.mtu.bytes().into()),
+            isolation_filter: Some(ISOLATION_FILTER),
+            ..self.config.identity()
+        })
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {

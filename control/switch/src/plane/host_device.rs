@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use config::{Io, Transport};
 use dataplane::ids::Mtu;
-use netdev::netlink::LinkEvents;
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{DeviceError, open_netlink};
@@ -14,7 +13,7 @@ use super::mtu_mismatch::MtuMismatch;
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::{DeviceKind, current_netns};
-use super::private_netns::{PortLinkEvents, PortResources, PortResourcesError};
+use super::private_netns::{PortResources, PortResourcesError};
 use crate::stable_text::StableText;
 
 /// A device that is found by its name. `mtu` is the MTU that its networks need, and
@@ -66,10 +65,6 @@ impl HostDevice {
             }
             Self::Underlay { io, tunnels, .. } => FrameMatch::Tunnels(*io, tunnels),
         }
-    }
-
-    pub(super) fn link_events<'e>(&self, events: &'e PortLinkEvents) -> &'e LinkEvents {
-        if self.netns_path().is_some() { &events.other_netns } else { &events.host_netns }
     }
 
     pub(super) fn mtu_mismatch(&self, device_mtu: u32) -> Option<MtuMismatch> {

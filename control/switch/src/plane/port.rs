@@ -7,6 +7,7 @@ mod link_fault;
 mod membership;
 mod queues;
 pub(super) mod readers;
+mod repair;
 mod stored;
 mod underlay;
 mod unread;
@@ -70,6 +71,7 @@ pub struct Port {
     is_abandoned: bool,
     limits: RateLimits,
     readers: Readers,
+    repairs: repair::Repairs,
     closed_stats: Option<XskStats>,
     /// For an underlay: describes a peer that AF_XDP cannot reach, and why.
     xdp_unreachable_peer: Option<String>,
@@ -164,6 +166,7 @@ impl Port {
         Self {
             limits,
             readers: Readers::new(plane),
+            repairs: repair::Repairs::default(),
             mirror: None,
             owner,
             counters: plane.workers.new_counters(),

@@ -10,6 +10,7 @@ use dataplane::ids::WorkerId;
 use dataplane::offload::Capabilities;
 use dataplane::port::memory::Memory;
 use model::device_location::DeviceLocation;
+use netdev::netlink::Events;
 use netdev::netns::{self, Identity, Netns};
 
 use super::device::DeviceError;
@@ -19,11 +20,12 @@ use super::guest_device::GuestDevice;
 use super::host_device::HostDevice;
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
-use super::private_netns::{PortResources, PortResourcesError};
+use super::private_netns::{PortEvents, PortResources, PortResourcesError};
 use super::session;
 use super::tap::TapDevice;
 use super::veth::VethDevice;
 use super::vhost_user::VhostUserDevice;
+use crate::drift::Expected;
 
 /// The capacity of each ring of a memory port, in packets.
 const MEMORY_RING_LEN: usize = 1024;
@@ -78,6 +80,11 @@ pub(super) trait DeviceKind {
         Ok(())
     }
 
+    /// The settings that heddle keeps up on its device in the host's namespace or in its own.
+    fn own_device(&self) -> Option<Expected<'_>> {
+        None
+    }
+
     /// The frames that heddle receives, if the device is served by sockets.
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
         None
@@ -121,6 +128,15 @@ impl PortSpec {
     /// Whether the port is a guest's TAP.
     pub(super) fn is_guest(&self) -> bool {
         matches!(self, Self::Guest(_))
+    }
+
+    /// The events of the namespace that has the port's sockets, or its own device.
+    pub(super) fn events<'e>(&self, events: &'e PortEvents) -> &'e Events {
+        match self {
+            Self::Host(device) if device.netns_path().is_some() => &events.other_netns,
+            Self::Veth(_) | Self::Engine(_) => &events.private_netns,
+            _ => &events.host_netns,
+        }
     }
 
     /// The local tunnel endpoint, if the port is the underlay.

@@ -2,25 +2,34 @@
 //! switch.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
+use base::systemd::feed_watchdog;
 use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::device_location::DeviceLocation;
 use model::objects::{Endpoint, Model};
 use model::{Underlay, Uplink};
-use netdev::netlink::monitor::LinkEvents;
+use netdev::netlink::Events;
 
 use super::attach_batch::attach_all;
 use super::derive_spec::{parent_spec, spec_in, underlay_spec};
+use super::device::{DeviceError, remove_devices};
 use super::device_settings::DevicesInUse;
 use super::io_backend::IoBackend;
-use super::port::{Port, PortOwner, UnderlayPort, readers};
+use super::port::{Device, Port, PortOwner, UnderlayPort, readers};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort};
 use super::session::PortSession;
 use super::{Plane, carrier};
+
+/// How many ports are removed together. Their descriptors are open twice meanwhile.
+const REMOVAL_BATCH: usize = 256;
+/// How many threads close the queues of one batch.
+const CLOSING_THREADS: usize = 64;
 
 /// All ports with a device, by port number.
 #[derive(Default)]
@@ -234,10 +243,10 @@ impl Ports {
         settings.restore_unused(&in_use);
     }
 
-    /// Removes an endpoint's port. If `next` has the same guest or port of kind `host` in another
-    /// network or VLAN, its TAP or socket stays: a hypervisor cannot open a replacement, and the host
+    /// Removes an endpoint's port without its TAP or socket, if `next` has the same guest or port of
+    /// kind `host` in another network or VLAN: a hypervisor cannot open a replacement, and the host
     /// would lose what its own programs have configured.
-    pub(crate) fn remove_endpoint(
+    pub(crate) fn release_if_moving(
         &mut self,
         plane: &Plane,
         instance: &str,
@@ -245,50 +254,74 @@ impl Ports {
         endpoint: &Endpoint,
     ) -> Result<(), WorkerError> {
         let name = &endpoint.spec.name;
-        let is_moving = |_: &_, port: &mut Port| super::effects::keeps_device(instance, next, port);
+        let successor =
+            next.endpoints.get(name).filter(|new| new.spec.is_guest || new.spec.is_host());
+        let next_key = successor.and_then(|new| spec_in(instance, next, new)?.queue_key());
+        let is_moving =
+            |_: &_, port: &mut Port| next_key.is_some() && port.spec.queue_key() == next_key;
         let moving = self.ports.extract_if(endpoint.id..=endpoint.id, is_moving).next();
-        let Some((_, mut port)) = moving else { return self.detach(plane, endpoint.id) };
+        let Some((_, mut port)) = moving else { return Ok(()) };
         self.moving_sessions.extend(port.session.take().map(|session| (name.clone(), session)));
         port.release_queues(plane, "the port has moved")
     }
 
-    /// Removes a port, and its device if heddle created it. A failed removal is retried. The tables
-    /// must no longer refer to the port.
-    pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
-        let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
-        // The last close of a packet socket waits about 10 ms for an RCU grace period, and the
-        // container engine waits for this function. So duplicate the sockets, and close the
-        // duplicates on a separate thread.
-        let sockets = match (&port.spec, port.backend()) {
-            (PortSpec::Engine(_), Some(IoBackend::Packet(_))) => {
-                plane.workers.duplicate_fds(port.id())
+    /// Removes ports, and the devices that heddle has created for them. A failed removal is retried.
+    /// The tables must no longer refer to the ports.
+    ///
+    /// The last close of a packet socket or a TAP's queue waits about 10 ms for an RCU grace period.
+    /// So other threads close duplicates: those of many ports at the same time, and those of a
+    /// container's port while its engine gets the answer.
+    pub(crate) fn detach(&mut self, plane: &Plane, ports: &[PortId]) -> Result<(), WorkerError> {
+        let is_bulk = ports.len() > 1;
+        for batch in ports.chunks(REMOVAL_BATCH) {
+            let (mut queues, mut devices) = (Vec::new(), Vec::new());
+            for mut port in batch.iter().filter_map(|id| self.ports.remove(id)) {
+                feed_watchdog();
+                if closes_on_thread(&port, is_bulk) {
+                    queues.extend(plane.workers.duplicate_fds(port.id()));
+                }
+                port.release_queues(plane, "the port was removed")?;
+                if let PortSpec::Engine(device) = &port.spec
+                    && let Err(error) = device.remove(&plane.resources)
+                {
+                    tracing::warn!(port = port.name(), %error, "cannot remove the device");
+                }
+                devices.extend(port.spec.location());
             }
-            _ if port.has_several_readers() => plane.workers.duplicate_fds(port.id()),
-            _ => Vec::new(),
-        };
-        port.release_queues(plane, "the port was removed")?;
-        if let PortSpec::Engine(device) = &port.spec
-            && let Err(error) = device.remove(&plane.resources)
-        {
-            tracing::warn!(port = port.name(), %error, "cannot remove the device");
-        }
-        if !sockets.is_empty() {
-            // If the thread cannot be spawned, the sockets are closed here.
-            _ = std::thread::Builder::new().spawn(move || drop(sockets));
-        }
-        if let Some(location) = port.spec.location() {
-            self.clear(location);
+            for thread in close_on_threads(queues).into_iter().filter(|_| is_bulk) {
+                // Closing a descriptor does not panic.
+                _ = thread.join();
+            }
+            self.clear_all(devices);
         }
         Ok(())
     }
 
     /// Removes a device that has no port. A failed removal is retried.
-    pub fn clear(&mut self, location: DeviceLocation) {
-        if let Err(error) = super::device::remove_device(&location) {
-            let netns = location.netns.display();
-            let name = &location.name;
-            tracing::warn!(%netns, name, %error, "cannot remove the device");
-            self.orphan_devices.push(location);
+    pub fn clear(&mut self, device: DeviceLocation) {
+        self.clear_all(vec![device]);
+    }
+
+    /// Like [`Ports::clear`], with one request for the devices of each namespace.
+    pub fn clear_all(&mut self, devices: Vec<DeviceLocation>) {
+        self.remove_or_keep(devices, |DeviceLocation { netns, name, .. }, error| {
+            tracing::warn!(netns = %netns.display(), name, %error, "cannot remove the device");
+        });
+    }
+
+    fn remove_or_keep(
+        &mut self,
+        mut devices: Vec<DeviceLocation>,
+        report: impl Fn(&DeviceLocation, &DeviceError),
+    ) {
+        devices.sort_by(|a, b| a.netns.cmp(&b.netns));
+        for devices in devices.chunk_by(|a, b| a.netns == b.netns) {
+            feed_watchdog();
+            let aliases = devices.iter().map(|device| &*device.alias).collect();
+            if let Err(error) = remove_devices(&devices[0].netns, &aliases) {
+                devices.iter().for_each(|device| report(device, &error));
+                self.orphan_devices.extend_from_slice(devices);
+            }
         }
     }
 
@@ -324,22 +357,15 @@ impl Ports {
         underlay.map_or(Ok(false), |mut underlay| underlay.update_sockets().map(|()| true))
     }
 
-    /// Reconciles all ports with containers and devices that have appeared, disappeared or been
-    /// replaced. Returns whether the host's namespace had link events.
-    pub fn reconcile_devices(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
-        let (events, opened) = self.reconcile(plane)?;
-        self.raise_carriers(plane, &opened);
-        self.store_queues(plane);
-        Ok(!events.is_empty())
-    }
-
-    /// Like [`Ports::reconcile_devices`], but returns the link events and the ports that it has
-    /// opened. The caller raises their carriers and stores their queues.
+    /// Reconciles all ports with containers and devices that have appeared, disappeared or changed.
+    /// Returns the events of the host's namespace, and the ports that it has opened. The caller
+    /// raises their carriers and stores their queues.
     pub(crate) fn reconcile(
         &mut self,
         plane: &Plane,
-    ) -> Result<(LinkEvents, Vec<PortId>), WorkerError> {
-        self.orphan_devices.retain(|location| super::device::remove_device(location).is_err());
+    ) -> Result<(Events, Vec<PortId>), WorkerError> {
+        let orphans = std::mem::take(&mut self.orphan_devices);
+        self.remove_or_keep(orphans, |_, _| {});
         let events = plane.resources.poll_links();
         let mut opened = Vec::new();
         for port in self.ports.values_mut() {
@@ -351,6 +377,24 @@ impl Ports {
         }
         Ok((events.host_netns, opened))
     }
+}
+
+fn closes_on_thread(port: &Port, is_bulk: bool) -> bool {
+    let has_packet_sockets = matches!(port.backend(), Some(IoBackend::Packet(_)));
+    has_packet_sockets && (is_bulk || matches!(port.spec, PortSpec::Engine(_)))
+        || is_bulk && matches!(port.device, Device::Tap { .. })
+        || port.has_several_readers()
+}
+
+/// If a thread cannot be spawned, its share is closed here.
+fn close_on_threads(mut queues: Vec<OwnedFd>) -> Vec<JoinHandle<()>> {
+    let share = queues.len().div_ceil(CLOSING_THREADS);
+    let mut threads = Vec::new();
+    while !queues.is_empty() {
+        let own = queues.split_off(queues.len().saturating_sub(share));
+        threads.extend(thread::Builder::new().spawn(move || drop(own)));
+    }
+    threads
 }
 
 /// Sums one counter over all workers.

@@ -3,7 +3,6 @@
 //! the netlink link monitors.
 
 use std::cell::{OnceCell, RefCell, RefMut};
-use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use std::{fs, io};
 use base::descriptor_store::{DescriptorStore, Kind};
 use dataplane::memory::Ledger;
 use dataplane::port::af_xdp::{self, Umem};
-use netdev::netlink::{self, LinkEvents, Monitor, Netlink};
+use netdev::netlink::{self, Events, Monitor, Netlink};
 use netdev::netns::{self, Netns};
 use netdev::xdp::{self, MOUNT_POINT, OURS, Pins};
 use thiserror::Error;
@@ -42,15 +41,15 @@ pub struct PortResources {
     host_monitor: RefCell<Option<Monitor>>,
 }
 
-/// Netlink link events since the last poll, by namespace.
+/// Netlink events since the last poll, by namespace.
 #[derive(Debug)]
-pub(super) struct PortLinkEvents {
+pub(super) struct PortEvents {
     /// Events in heddle's private namespace.
-    pub private_netns: LinkEvents,
+    pub private_netns: Events,
     /// Events in the host's namespace.
-    pub host_netns: LinkEvents,
+    pub host_netns: Events,
     /// Other namespaces are not monitored, so any link there may have changed.
-    pub other_netns: LinkEvents,
+    pub other_netns: Events,
 }
 
 /// Why a shared resource cannot be created.
@@ -168,13 +167,13 @@ impl PortResources {
     }
 
     /// The link events since the last call. The first call reports that any link may have changed.
-    pub(super) fn poll_links(&self) -> PortLinkEvents {
+    pub(super) fn poll_links(&self) -> PortEvents {
         let private_netns = match self.netns.get() {
             Some(netns) => poll_monitor(&self.private_monitor, || Ok(netns.run(Monitor::open)??)),
-            None => LinkEvents::Of(BTreeSet::new()),
+            None => Events::default(),
         };
         let host_netns = poll_monitor(&self.host_monitor, || Ok(Monitor::open()?));
-        PortLinkEvents { private_netns, host_netns, other_netns: LinkEvents::OfAny }
+        PortEvents { private_netns, host_netns, other_netns: Events::of_any_link() }
     }
 
     /// Removes the descriptors, pins and devices that previous runs left and that are no longer
@@ -257,12 +256,12 @@ fn get_or_try_init<T>(
 fn poll_monitor(
     monitor: &RefCell<Option<Monitor>>,
     open: impl FnOnce() -> Result<Monitor, PortResourcesError>,
-) -> LinkEvents {
+) -> Events {
     match &mut *monitor.borrow_mut() {
-        Some(monitor) => monitor.take().links,
+        Some(monitor) => monitor.take(),
         none => {
             *none = open().ok();
-            LinkEvents::OfAny
+            Events::of_any_link()
         }
     }
 }

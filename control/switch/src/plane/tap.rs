@@ -1,10 +1,10 @@
 //! TAP devices: created in heddle's namespace, moved into the container's, named and addressed
 //! there, and adopted after a restart.
 //!
-//! A TAP is persistent and multi-queue. It is created under a temporary name and marked with an
-//! alias; its queues stay with heddle when it moves. The carrier goes up once all queues are
-//! served. After a crash the device remains, and the next start finds it by its alias and reopens
-//! its queues.
+//! A TAP is persistent and multi-queue. It is created under a temporary name, for which the
+//! package turns off udev's choice of MAC addresses, and has its own address before it gets another
+//! name. Its queues stay with heddle when it moves. The carrier goes up once all queues are served.
+//! After a crash the device remains, and the next start finds it by its alias and reopens its queues.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -16,12 +16,13 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
-    DeviceConfig, DeviceError, configure, delete_links, find_link, find_old_link, reconfigure,
+    DeviceConfig, DeviceError, Management, configure, find_link, find_old_link, reconfigure,
 };
 use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::DeviceKind;
 use super::private_netns::PortResources;
+use crate::drift::Expected;
 use crate::stable_text::StableText;
 
 /// A TAP that heddle creates and configures in a container.
@@ -52,6 +53,18 @@ impl DeviceKind for TapDevice {
 
     fn reconfigure(&self, _: &PortResources) -> Result<(), DeviceError> {
         reconfigure(&Netns::open(&self.netns)?, &self.config)
+    }
+
+    /// A lower MTU stays: a DHCP client may have set it, and no packet is lost to it.
+    fn own_device(&self) -> Option<Expected<'_>> {
+        let config = &self.config;
+        let (addresses, gateways): (&[_], &[_]) = match config.management {
+            _ if config.is_networks_device() => (&[], &[]),
+            Management::Host => (&config.addresses, &config.gateways),
+            Management::Full | Management::AddressesOnly => return None,
+        };
+        let (mac, max_mtu) = (Some(config.mac), Some(config.mtu.bytes().into()));
+        Some(Expected { mac, max_mtu, addresses, gateways, ..config.identity() })
     }
 
     fn location(&self) -> Option<DeviceLocation> {
@@ -104,7 +117,7 @@ fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, D
 /// Deletes the TAPs in the current namespace that have a temporary name and an alias starting with
 /// `prefix`. They are left over from a process that died before moving them into a container.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
-    Ok(delete_links(&mut Netlink::open()?, |link| {
+    Ok(Netlink::open()?.delete_all(|link| {
         let has_prefix = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
         has_prefix && link.name.starts_with(TEMP_NAME_PREFIX)
     })?)
@@ -130,7 +143,7 @@ pub(super) fn create(
     queues: usize,
     set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
 ) -> Result<Opened, DeviceError> {
-    let queues = device::open(name, queues)?;
+    let queues = device::create(name, config.mac, queues)?;
     let mut netlink = Netlink::open()?;
     let new_link = find_link(&mut netlink, name)?;
     netlink.set_alias(new_link.index, &config.alias)?;

@@ -31,6 +31,7 @@ use super::port::{Device, PortQueues};
 use super::port_error::PortError;
 use super::port_spec::DeviceKind;
 use super::private_netns::PortResources;
+use crate::drift::Expected;
 use crate::stable_text::StableText;
 
 /// A veth whose far end heddle configures in a container.
@@ -81,6 +82,10 @@ impl DeviceKind for VethDevice {
     fn reconfigure(&self, resources: &PortResources) -> Result<(), DeviceError> {
         set_near_mtu(resources, &self.config)?;
         device::reconfigure(&Netns::open(&self.netns)?, &self.config)
+    }
+
+    fn own_device(&self) -> Option<Expected<'_>> {
+        Some(expected_heddle_end(&self.config))
     }
 
     fn frame_match(&self) -> Option<FrameMatch<'_>> {
@@ -200,6 +205,10 @@ pub(super) fn find_heddle_end(
 ) -> Result<Option<Link>, DeviceError> {
     let heddle_end = private_netlink(resources)?.link(&heddle_end_name(config))?;
     Ok(heddle_end.filter(|near| near.alias.as_ref() == Some(&config.alias)))
+}
+
+pub(super) fn expected_heddle_end(config: &DeviceConfig) -> Expected<'_> {
+    Expected { name: heddle_end_name(config), ..config.identity() }
 }
 
 pub(super) fn set_near_mtu(

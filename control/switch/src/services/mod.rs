@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use config::service::BackendTarget;
 use model::BackendStatus;
-use model::objects::Service;
+use model::objects::{Plan, Service};
 use protocols::guest::Event;
 use protocols::guest::notice::Notice;
 use protocols::health::CheckResult;
 use tokio::sync::Notify;
 
-use crate::part::{Context, Part, Phase, Transition};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition};
 use crate::{Switch, SwitchError};
 use backends::{BackendHealth, LocalCheck};
 use conntrack_usage::ConntrackUsage;
@@ -200,12 +200,9 @@ impl Switch {
         self.services.peer_checks.unchecked()
     }
 
-    pub(crate) fn apply_remote_failures(&mut self) -> Result<(), SwitchError> {
-        let services = self.services.merge_remote_failures();
-        if services.is_empty() {
-            return Ok(());
-        }
-        let plan = self.services.health.update_checks(&services, &self.inventory, &self.plane);
+    fn apply_remote_failures(&mut self) -> Result<(), SwitchError> {
+        let (parts, context) = self.split();
+        let plan = parts.services.plan_remote_failures(&context);
         self.apply_plan_if_any(plan)
     }
 }
@@ -230,9 +227,33 @@ impl Part for Services {
         }
         Ok(())
     }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        if step != Step::Maintain {
+            return Ok(());
+        }
+        let model = context.model();
+        context.plane.maintain_connections(!model.services.is_empty())?;
+        self.peer_checks.maintain(context);
+        self.usage.recount(context.plane, model);
+        self.usage.prolong_affinities(context.plane, model);
+        self.usage.enforce_quotas(context.plane, context.ports)?;
+        pass.follow_up = self.plan_remote_failures(context);
+        Ok(())
+    }
 }
 
 impl Services {
+    fn plan_remote_failures(&mut self, context: &Context<'_>) -> Option<Plan> {
+        let services = Some(self.merge_remote_failures()).filter(|names| !names.is_empty())?;
+        self.health.update_checks(&services, context.inventory, context.plane)
+    }
+
     /// Combines the reports of the cluster and of static peers. Returns the services that may differ.
     fn merge_remote_failures(&mut self) -> BTreeSet<String> {
         let mut failures = self.peer_checks.failures();
@@ -248,15 +269,5 @@ impl Services {
 
     pub(crate) fn inherited_health(&self) -> Option<Arc<model::InheritedHealth>> {
         self.stored.inherited.clone()
-    }
-
-    /// Call it about once a second.
-    pub(crate) fn maintain(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
-        let model = context.model();
-        context.plane.maintain_connections(!model.services.is_empty())?;
-        self.peer_checks.maintain(context);
-        self.usage.recount(context.plane, model);
-        self.usage.prolong_affinities(context.plane, model);
-        self.usage.enforce_quotas(context.plane, context.ports)
     }
 }

@@ -20,14 +20,16 @@ use config::Configuration;
 use dataplane::ids::PortId;
 use keys::{Batch, PathEvent, PeerId};
 use model::RoutedLink;
+use model::check::Warning;
 use model::objects::{Change, Model, Peer};
+use netdev::netlink::Events;
 use protocols::guest::Event;
 use protocols::guest::notice::Notice;
 use protocols::pmtu::{self, PathChange, Prober};
 
 use crate::adjacency::{PeerPaths, Rerouted};
 use crate::nat_traversal::NegotiatedPath;
-use crate::part::{Context, Part, Phase, Transition, affects_ports};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
 use crate::plane::Device;
 use crate::{Switch, SwitchError, compile, underlay_choice};
 use keepalive::{Fault, Keepalives};
@@ -195,6 +197,31 @@ impl Part for Tunnels {
         }
         Ok(())
     }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        match step {
+            Step::Repair => {}
+            Step::Settle => {
+                let Events { links, routes, .. } = &pass.events;
+                self.path_watcher.has_link_events |= !links.is_empty();
+                self.retry_prober(context);
+                self.sites.reconcile(!links.is_empty() || !routes.is_empty(), context);
+                self.update_next_hops(context)?;
+                self.update_underlay(context)?;
+            }
+            Step::Maintain => self.pmtu.note_traffic(context.model(), context.plane),
+        }
+        Ok(())
+    }
+
+    fn problems(&self, view: View<'_>) -> Vec<Warning> {
+        self.link_problems(view)
+    }
 }
 
 impl Tunnels {
@@ -212,24 +239,6 @@ impl Tunnels {
             path_watcher: underlay_choice::Watcher::default(),
             was_underlay_open: false,
         })
-    }
-
-    /// Call it about once a second.
-    pub(crate) fn maintain(&mut self, context: &Context<'_>) {
-        self.pmtu.note_traffic(context.model(), context.plane);
-    }
-
-    /// Follows the kernel's routes, and the state of the underlay's port.
-    pub(crate) fn reconcile(
-        &mut self,
-        has_link_events: bool,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        self.path_watcher.has_link_events |= has_link_events;
-        self.retry_prober(context);
-        self.sites.reconcile(has_link_events, context);
-        self.update_next_hops(context)?;
-        self.update_underlay(context)
     }
 
     /// Removes what heddle has added to the kernel for its next hops and routed links.

@@ -8,15 +8,14 @@ use model::objects::Peer;
 
 use super::hubs::network_of;
 use super::next_hops::peer_by_port;
-use super::sites;
-use crate::Switch;
+use super::{Tunnels, sites};
+use crate::part::View;
 
-impl Switch {
+impl Tunnels {
     /// The second hubs of networks, lost fragments, and the routes that do not work.
-    pub fn link_problems(&self) -> Vec<Warning> {
-        let model = self.inventory.objects();
+    pub(super) fn link_problems(&self, view @ View { model, paths, .. }: View<'_>) -> Vec<Warning> {
         let mut problems = Vec::new();
-        for (segment, port) in self.tunnels.hubs.conflicts(model) {
+        for (segment, port) in self.hubs.conflicts(model) {
             let Some((network, peer)) = network_of(model, segment).zip(peer_by_port(model, port))
             else {
                 continue;
@@ -25,16 +24,16 @@ impl Switch {
             let fix = "keep `hub = true` on one host: no hub relays for another";
             problems.push(Warning::new("network", &network.spec.name, problem, fix));
         }
-        problems.extend(self.tunnels.static_sas.problem());
-        problems.extend(model.peers.values().filter_map(|peer| self.lost_fragments(peer)));
+        problems.extend(self.static_sas.problem());
+        problems.extend(model.peers.values().filter_map(|peer| self.lost_fragments(peer, view)));
         for link in model.routed_links() {
             let name = &link.network.spec.name;
             let mut report =
                 |problem, fix| problems.push(Warning::new("network", name, problem, fix));
-            for (part, error) in self.tunnels.sites.errors() {
+            for (part, error) in self.sites.errors() {
                 report(format!("its {part} cannot be set: {error}"), "run `heddle doctor`");
             }
-            let other_routes = sites::other_routes(model, &self.paths, link);
+            let other_routes = sites::other_routes(model, paths, link);
             for (subnet, device) in other_routes.unwrap_or_default() {
                 let problem =
                     format!("the host has another route to a peer's {subnet}, through {device}");
@@ -44,7 +43,7 @@ impl Switch {
             }
             let subnets = || link.peers.iter().flat_map(|it| &it.peer.spec.subnets);
             for peer in model.peers.values() {
-                let Some(address) = self.paths.address(peer) else { continue };
+                let Some(address) = paths.address(peer) else { continue };
                 let captor = subnets()
                     .find(|subnet| subnet.contains(&address))
                     .filter(|_| sites::is_routed_into(link, address) == Some(true));
@@ -64,10 +63,9 @@ impl Switch {
     }
 
     /// No router fragments IPv6, and the kernel knows a path's MTU only from ICMP errors.
-    fn lost_fragments(&self, peer: &Peer) -> Option<Warning> {
-        let model = self.inventory.objects();
-        let address = self.paths.address(peer).filter(IpAddr::is_ipv6)?;
-        let path = self.prober()?.status(peer.id)?;
+    fn lost_fragments(&self, peer: &Peer, View { model, paths, .. }: View<'_>) -> Option<Warning> {
+        let address = paths.address(peer).filter(IpAddr::is_ipv6)?;
+        let path = self.pmtu.prober()?.status(peer.id)?;
         let mut networks = model.networks.values();
         let network = networks.find(|it| it.spec.fragment && peer.segments.contains(&it.id))?;
         let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).ok()?;

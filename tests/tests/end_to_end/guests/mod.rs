@@ -12,6 +12,7 @@ mod learning;
 mod migration;
 mod network_changes;
 mod ports;
+mod repair;
 mod reports;
 mod routers;
 mod vhost_user;

@@ -24,6 +24,25 @@ fn connectivity_recovers_after_a_host_tap_is_set_down_or_gets_another_mac() {
     }
 }
 
+#[test]
+fn connectivity_recovers_after_a_host_tap_is_renamed_or_flushed() {
+    let mut setup = start();
+    for change in [
+        "ip link set DEVICE down name renamed",
+        "ip address flush dev DEVICE",
+        "ip route flush dev DEVICE",
+    ] {
+        for device in ["heddle-out", "br-hd-web"] {
+            let change = change.replace("DEVICE", device);
+            println!("after `{change}`");
+            setup.run("host", &change);
+            let host = setup.testbed.host();
+            wait_until("it has its name", || host.link(device).is_some_and(|link| link.up));
+            setup.check(&path_probes());
+        }
+    }
+}
+
 fn start() -> HostSetup {
     let mut setup = HostSetup::start(Plan::pair(""));
     setup.publish("a", None, 8080);

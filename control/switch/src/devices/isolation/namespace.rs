@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use base::hash::fnv1a;
 use netdev::isolate;
-use netdev::netlink::{LinkEvents, Netlink};
+use netdev::netlink::{Events, Monitor, Netlink};
 use netdev::netns::{Identity, Netns};
 
 use super::Exposure;
@@ -36,6 +36,8 @@ pub(super) struct Namespace {
     /// The devices to which this process has attached it, in the namespace `identity`.
     attached: BTreeSet<u32>,
     identity: Option<Identity>,
+    /// The events of a namespace other than the host's. The socket keeps the namespace alive.
+    monitor: Option<Monitor>,
 }
 
 impl Filter {
@@ -78,13 +80,16 @@ fn path_bytes(netns: Option<&Path>) -> &[u8] {
 
 impl Namespace {
     /// Attaches the filter to the ports' devices, and removes it from all others. A device with one
-    /// of the `events` gets it again, since a move between namespaces removes it.
+    /// of the `events` gets it again, since a move between namespaces removes it too. Only the
+    /// host's namespace has its events from the caller.
     pub(super) fn reconcile(
         &mut self,
         filter: &Filter,
         path: Option<&Path>,
-        events: Option<&LinkEvents>,
+        events: Option<&Events>,
     ) {
+        let own_events = self.monitor.as_mut().map(Monitor::take);
+        let events = events.or(own_events.as_ref());
         self.attached.retain(|index| events.is_none_or(|events| !events.concern(*index)));
         let exposures = match path.map_or_else(Netns::current, Netns::open) {
             Err(error) if error.is_gone() => {
@@ -93,6 +98,7 @@ impl Namespace {
                 }
                 self.recorded.clear();
                 self.attached.clear();
+                (self.identity, self.monitor) = (None, None);
                 Ok(BTreeMap::new())
             }
             Err(error) => Err(error.into()),
@@ -133,6 +139,7 @@ impl Namespace {
         let identity = Some(netns.identity()?);
         if std::mem::replace(&mut self.identity, identity) != identity {
             self.attached.clear();
+            self.monitor = path.and_then(|_| netns.within(Monitor::open).ok()?.ok());
         }
         let mut netlink = netns.within(Netlink::open)??;
         let links = netlink.links()?;

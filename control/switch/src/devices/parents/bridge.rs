@@ -11,11 +11,15 @@ use model::objects::{Model, Network};
 use model::{Desired, PlanError};
 use netdev::netlink::{self, Link, Netlink};
 
+use crate::drift::restore_mac;
+
 #[derive(Debug)]
 pub(super) struct Bridges {
     alias: String,
     /// The configured bridges, by name; `None` until a previous process's bridges have been listed.
     applied: Option<BTreeMap<String, Bridge>>,
+    /// Why bridges could not be set up, by name.
+    pub(super) errors: BTreeMap<String, String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -32,7 +36,7 @@ struct Bridge {
 
 impl Bridges {
     pub(super) fn new(instance: &str) -> Self {
-        Self { alias: bridge_alias(instance), applied: None }
+        Self { alias: bridge_alias(instance), applied: None, errors: BTreeMap::new() }
     }
 
     pub(super) fn update(&mut self, model: &Model, has_link_events: bool) {
@@ -44,25 +48,31 @@ impl Bridges {
             return;
         }
         if let Err(error) = self.apply(&desired) {
-            tracing::warn!(%error, "cannot set up the bridge of a network");
+            tracing::warn!(%error, "cannot update the bridges of networks");
         }
         self.applied = Some(desired);
     }
 
-    fn apply(&self, desired: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
+    fn apply(&mut self, desired: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
         let mut netlink = Netlink::open()?;
         let mut own_links = netlink.links()?;
         own_links.retain(|link| link.alias.as_ref() == Some(&self.alias));
         for link in own_links.iter().filter(|link| !desired.contains_key(&link.name)) {
             netlink.delete(link.index)?;
         }
-        let results = desired.iter().map(|(name, bridge)| {
+        let old_errors = std::mem::take(&mut self.errors);
+        for (name, bridge) in desired {
             let old_link = own_links.iter().find(|link| link.name == *name).cloned();
-            let link = if old_link.is_some() { old_link } else { self.create(&mut netlink, name)? };
-            link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link))
-        });
-        // Configure every bridge, even if one fails.
-        results.fold(Ok(()), Result::and)
+            let link = old_link.map_or_else(|| self.create(&mut netlink, name), |it| Ok(Some(it)));
+            let configure = |link: Link| bridge.configure(&mut netlink, &link);
+            if let Err(error) = link.and_then(|link| link.map_or(Ok(()), configure)) {
+                if !old_errors.contains_key(name) {
+                    tracing::warn!(%error, "cannot set up the bridge of a network");
+                }
+                self.errors.insert(name.clone(), format!("the bridge does not work: {error}"));
+            }
+        }
+        Ok(())
     }
 
     fn create(&self, netlink: &mut Netlink, name: &str) -> Result<Option<Link>, netlink::Error> {
@@ -88,7 +98,7 @@ impl Bridge {
 
     fn configure(&self, netlink: &mut Netlink, link: &Link) -> Result<(), netlink::Error> {
         if link.mac != self.mac {
-            netlink.set_mac(link.index, self.mac)?;
+            restore_mac(netlink, link, self.mac)?;
         }
         if link.mtu != u32::from(self.mtu.bytes()) {
             netlink.set_mtu(link.index, self.mtu.bytes().into())?;

@@ -15,16 +15,29 @@ use netdev::netlink::Netlink;
 pub(super) struct Filters<T> {
     /// The tc handle of the filters. It is even, while the handles of the flow offload filters are
     /// odd.
-    pub(super) handle: u32,
+    handle: u32,
     /// The directory that records which parent devices have the filters, as one empty file named
     /// after each device.
-    pub(super) record_dir: PathBuf,
+    record_dir: PathBuf,
     /// The installed settings, by parent device; `None` until a previous process's filters have
     /// been removed or replaced.
     pub(super) applied: Option<BTreeMap<String, T>>,
+    /// What fails without the filters, and why they could not be attached, by parent device.
+    pub(super) errors: BTreeMap<String, String>,
 }
 
 impl<T: PartialEq> Filters<T> {
+    pub(super) const fn new(handle: u32, record_dir: PathBuf) -> Self {
+        Self { handle, record_dir, applied: None, errors: BTreeMap::new() }
+    }
+
+    /// Makes the next [`Self::apply`] attach the filters whose settings `is_lost` accepts.
+    pub(super) fn forget(&mut self, is_lost: impl Fn(&T) -> bool) {
+        if let Some(applied) = &mut self.applied {
+            applied.retain(|_, settings| !is_lost(settings));
+        }
+    }
+
     /// Removes the tc filters of parent devices that are not in `desired`, and attaches those whose
     /// settings have changed. `attach` is called with the tc handle; if it fails, `consequence` is
     /// logged.
@@ -44,12 +57,16 @@ impl<T: PartialEq> Filters<T> {
                 fs::write(self.record_dir.join(parent), "")?;
                 Ok(attach(&mut Netlink::open()?, self.handle, settings)?)
             };
-            if old_settings.as_ref().and_then(|old| old.get(parent)) != Some(settings)
-                && let Err(error) = record_and_attach()
-            {
+            if old_settings.as_ref().and_then(|old| old.get(parent)) == Some(settings) {
+                continue;
+            }
+            self.errors.remove(parent);
+            if let Err(error) = record_and_attach() {
                 tracing::error!(parent, %error, "{consequence}");
+                self.errors.insert(parent.clone(), format!("{consequence}: {error}"));
             }
         }
+        self.errors.retain(|parent, _| desired.contains_key(parent));
         self.applied = Some(desired);
     }
 

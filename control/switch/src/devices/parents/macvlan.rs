@@ -18,7 +18,7 @@ use crate::plane::{Port, Ports};
 
 #[derive(Debug)]
 pub(super) struct Macvlans {
-    filters: Filters<Members>,
+    pub(super) filters: Filters<Members>,
     /// What the filters have learned, by the parent's index.
     locations: BTreeMap<u32, Locations>,
     /// The parent devices for which the warning that AF_XDP bypasses these filters has been logged.

@@ -26,6 +26,8 @@ pub(in crate::plane) struct PortOffload {
     attachment: Option<(u32, Option<DeviceId>)>,
     /// Why attaching failed.
     pub(super) error: Option<String>,
+    /// Whether a program has been attached, and another program may have removed it since.
+    was_removed: bool,
     /// Counts offloaded packets. It is also in [`Port::counters`].
     counters: Option<Arc<PortCounters>>,
 }
@@ -35,6 +37,17 @@ impl PortOffload {
     pub(in crate::plane) fn reset(&mut self) {
         self.attachment = None;
         self.error = None;
+    }
+
+    /// Like [`Self::reset`], after the device has lost a tc filter.
+    pub(in crate::plane) fn note_removal(&mut self) {
+        self.was_removed |= self.is_attached();
+        self.reset();
+    }
+
+    /// Why a program that was removed cannot be attached again.
+    pub(in crate::plane) fn repair_error(&self) -> Option<&str> {
+        self.error.as_deref().filter(|_| self.was_removed)
     }
 
     pub(in crate::plane) fn is_attached(&self) -> bool {

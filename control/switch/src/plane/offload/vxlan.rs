@@ -19,7 +19,6 @@ use netdev::netns::Netns;
 
 use super::{AttachError, DEVICE_GONE};
 use crate::plane::derive_spec::can_offload;
-use crate::plane::device::delete_links;
 use crate::plane::{PortResources, predict};
 
 const MISS_TAP_NAME: &str = "vxlan-misses";
@@ -55,6 +54,13 @@ pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
         Netns::open(netns).ok()?.within(|| Netlink::open()?.link(&device_name(port))).ok()?.ok()?
     };
     find_link().is_some()
+}
+
+/// Whether the VXLAN device or its slow-path TAP is missing or down.
+pub(in crate::plane) fn is_broken(resources: &PortResources, port: u16) -> bool {
+    let Ok(mut netlink) = resources.netlink() else { return true };
+    let links = [&*device_name(port), MISS_TAP_NAME].map(|name| netlink.link(name));
+    links.into_iter().flatten().any(|link| link.is_none_or(|link| !link.up))
 }
 
 /// Creates or adopts the VXLAN device, and returns the queues of its slow-path TAP. If it returns
@@ -164,7 +170,7 @@ fn try_open(
 
 fn retain_vxlan_links(netns: &Netns, keep: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
     let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !keep(link);
-    Ok(delete_links(&mut netns.run(Netlink::open)??, is_stale)?)
+    Ok(netns.run(Netlink::open)??.delete_all(is_stale)?)
 }
 
 fn device_name(port: u16) -> String {

@@ -11,12 +11,12 @@ use crate::plane::Plane;
 use crate::plane::io_backend::IoBackend;
 use crate::plane::offload::{PortOffload, vxlan};
 use crate::plane::port_spec::PortSpec;
-use crate::plane::private_netns::PortLinkEvents;
+use crate::plane::private_netns::PortEvents;
 
 pub(super) struct DeviceCheck<'a> {
     pub plane: &'a Plane,
     pub spec: &'a PortSpec,
-    pub events: &'a PortLinkEvents,
+    pub events: &'a PortEvents,
 }
 
 impl DeviceCheck<'_> {
@@ -39,7 +39,7 @@ impl DeviceCheck<'_> {
                 tap_device::is_deleted(carrier.as_fd()).then_some("its device was deleted")
             }
             _ if offload.is_attached() && self.has_lost_vxlan_device() => {
-                Some("its VXLAN device was deleted")
+                Some("its VXLAN device was deleted or set down")
             }
             Device::Socket { link, drive, .. } => self.link_problem(link, drive),
         };
@@ -51,8 +51,8 @@ impl DeviceCheck<'_> {
     /// hundreds, are checked only after an event.
     pub(super) fn has_changed_queues(&self, device: &Device) -> bool {
         let Device::Socket { link, drive, .. } = device else { return false };
-        let may_have_changed =
-            self.spec.host_device().is_some() || self.events.private_netns.concern(link.index);
+        let may_have_changed = self.spec.host_device().is_some()
+            || self.events.private_netns.links.concern(link.index);
         let netns = || self.spec.socket_netns(&self.plane.resources);
         drive.is_xdp()
             && may_have_changed
@@ -61,15 +61,14 @@ impl DeviceCheck<'_> {
     }
 
     fn has_lost_vxlan_device(&self) -> bool {
-        let tunnels = self.spec.tunnels().filter(|_| !self.events.private_netns.is_empty());
-        let netns = self.plane.resources.offload().netns_name();
-        tunnels.is_some_and(|tunnels| !vxlan::has_vxlan_device(netns, tunnels.port))
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.private_netns.links.is_empty());
+        tunnels.is_some_and(|tunnels| vxlan::is_broken(&self.plane.resources, tunnels.port))
     }
 
     /// Checks that the underlay's address still exists. It may be on any device, so every link
     /// event of the host triggers this check.
     fn address_problem(&self) -> Option<String> {
-        let tunnels = self.spec.tunnels().filter(|_| !self.events.host_netns.is_empty())?;
+        let tunnels = self.spec.tunnels().filter(|_| !self.events.host_netns.links.is_empty())?;
         tunnels.missing_address().map(|missing| missing.to_string())
     }
 
@@ -77,11 +76,7 @@ impl DeviceCheck<'_> {
     /// query is repeated after the next event.
     fn link_problem(&self, link: &mut Link, backend: &IoBackend) -> Option<&'static str> {
         let host_device = self.spec.host_device();
-        let events = match host_device {
-            Some(device) => device.link_events(self.events),
-            None if self.spec.is_guest() => &self.events.host_netns,
-            None => &self.events.private_netns,
-        };
+        let events = &self.spec.events(self.events).links;
         // Recheck a bond or bridge after an event on any link, since that link may have become one
         // of its members.
         let is_stacked = matches!(backend, IoBackend::Lower { .. }) && !events.is_empty();

@@ -13,7 +13,7 @@ use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenReq
 use crate::plane::offload::vxlan;
 use crate::plane::port_error::PortError;
 use crate::plane::port_spec::PortSpec;
-use crate::plane::private_netns::PortLinkEvents;
+use crate::plane::private_netns::PortEvents;
 use crate::plane::takeover::InheritedState;
 use crate::plane::{Plane, carrier};
 
@@ -141,11 +141,11 @@ impl Port {
         old.needs_reopening(new) || must_leave_af_xdp(self, old, new)
     }
 
-    /// Closes or rebinds the port after changes of its device or namespace.
+    /// Repairs, closes or rebinds the port after changes of its device or namespace.
     pub(in crate::plane) fn reconcile(
         &mut self,
         plane: &Plane,
-        events: &PortLinkEvents,
+        events: &PortEvents,
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
         if let Device::Tap { netns, .. } | Device::Socket { netns, .. } = &self.device {
@@ -159,6 +159,7 @@ impl Port {
         } else if check.has_changed_queues(&self.device) {
             self.rebind(plane, "the queue count of its device has changed")?;
         }
+        self.repair(plane, events);
         if self.has_lost_carrier(plane, events) {
             plane.mac_table.schedule_flush(self.id());
         } else if had_carrier && !self.has_carrier() {
@@ -180,11 +181,12 @@ impl Port {
     }
 
     /// Whether the port is closed, and the next attempt to open it is due.
-    pub(in crate::plane) fn is_due(&self, events: &PortLinkEvents) -> bool {
+    pub(in crate::plane) fn is_due(&self, events: &PortEvents) -> bool {
         let Device::Waiting { netns, tried, missing, .. } = &self.device else { return false };
         let current_netns = self.spec.netns();
-        let link_events = self.spec.host_device().map(|device| device.link_events(events));
-        let may_have_appeared = *missing && link_events.is_some_and(|events| !events.is_empty());
+        let may_have_appeared = *missing
+            && self.spec.host_device().is_some()
+            && !self.spec.events(events).links.is_empty();
         let is_due =
             *netns != current_netns || tried.elapsed() >= RETRY_INTERVAL || may_have_appeared;
         current_netns.is_some() && is_due

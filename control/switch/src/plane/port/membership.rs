@@ -8,7 +8,7 @@ use crate::plane::device_settings::DevicesInUse;
 use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::IoBackend;
 use crate::plane::member::Member;
-use crate::plane::private_netns::PortLinkEvents;
+use crate::plane::private_netns::PortEvents;
 
 impl Port {
     /// Prepares an existing device or a parent. Call it before the port is opened, because drivers
@@ -31,11 +31,9 @@ impl Port {
     }
 
     /// Whether the link has failed since the last call, however briefly.
-    pub(super) fn has_lost_carrier(&mut self, plane: &Plane, events: &PortLinkEvents) -> bool {
-        let (Some(member), Some(device)) = (&mut self.member, self.spec.host_device()) else {
-            return false;
-        };
-        device.link_events(events).concern(member.index())
+    pub(super) fn has_lost_carrier(&mut self, plane: &Plane, events: &PortEvents) -> bool {
+        let Some(member) = &mut self.member else { return false };
+        self.spec.events(events).links.concern(member.index())
             && (self.spec.socket_netns(&plane.resources))
                 .is_ok_and(|netns| member.has_lost_carrier(&netns))
     }

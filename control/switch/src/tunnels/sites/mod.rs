@@ -24,7 +24,7 @@ use crate::part::Context;
 use filter::SiteFilter;
 pub(super) use routes::{is_routed_into, other_routes};
 
-/// How often the kernel is checked, apart from changes of links and addresses.
+/// How often the kernel is checked, apart from its events. A replaced route has none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The commands for `ip -batch` that restore the `unreachable` routes at boot.
 const ROUTES_FILE: &str = "unreachable-routes";
@@ -77,7 +77,8 @@ impl Sites {
     /// Does nothing before the next check is due, unless `is_urgent`.
     pub(super) fn reconcile(&mut self, is_urgent: bool, context: &Context<'_>) {
         let now = Instant::now();
-        let is_due = is_urgent || self.next_check.is_none_or(|due| now >= due);
+        let is_due =
+            is_urgent || self.next_check.is_none_or(|due| now >= due) || self.table.is_lost();
         // A hot restart can still fail, and the old process may not know of the filter.
         if !is_due || !self.has_plan || context.plane.is_taking_over() {
             return;
