@@ -75,6 +75,7 @@ impl Daemon {
         let planned = self.plan_reload(file)?;
         // The timer is stored first, so that no crash leaves the new file without it.
         let replaced = self.rollback.arm(&self.local, &planned, timeout)?;
+        let is_trial = replaced.is_some();
         let result = self.apply_file(planned);
         match (&result, replaced) {
             // The change is stored, and the next start applies it.
@@ -87,7 +88,7 @@ impl Daemon {
                 self.adopt_objects();
             }
         }
-        let confirm_seconds = self.rollback.seconds_left();
+        let confirm_seconds = is_trial.then(|| self.rollback.seconds_left().unwrap_or(0));
         let reloaded = Reloaded { confirm_seconds, ..result? };
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, confirm_seconds, "reloaded");
@@ -100,6 +101,7 @@ impl Daemon {
         let objects = self.cluster.objects_to_keep(&self.local, &file);
         let planned = self.local.plan_file(&self.cluster.state, file, objects)?;
         self.refuse_disconnections(&planned)?;
+        refusals::refuse_new_engine_devices(self.local.model(), planned.model())?;
         self.refuse_lan_subnets(&planned.file.peers, planned.model())?;
         Ok(planned)
     }

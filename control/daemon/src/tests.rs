@@ -7,6 +7,7 @@ mod export;
 mod peers;
 mod persistence;
 mod reboots;
+mod reloads;
 mod requests;
 mod services;
 

@@ -139,7 +139,9 @@ pub(super) enum Command {
     /// delays traffic: frames that do not fit in the buffer are counted in the file's statistics.
     /// Only one capture can run at a time.
     Capture(Capture),
-    /// Reload the configuration file, or preview that. Unchanged objects lose no packets.
+    /// Reload the configuration file, or preview that.
+    ///
+    /// Unchanged objects lose no packets.
     ///
     /// Prints each object that is added (+), changed (~), replaced (-/+) or removed (-), with its
     /// keys and what the change costs (!). An invalid file is reported as by `heddle check` and

@@ -1,5 +1,7 @@
 //! Refuses the reloads that would disconnect objects which the file does not mention.
 
+use config::PortDevice;
+use model::objects::Model;
 use model::{Origin, Skipped, Stored};
 
 use crate::error::MAX_LISTED_USERS;
@@ -35,6 +37,22 @@ impl Daemon {
         });
         conflict.map_or(Ok(()), Err)
     }
+}
+
+/// Fails if a container would lose the device that its engine has set up, as it does when its
+/// network moves to another parent or VLAN. Only the engine can give it a new one.
+pub(super) fn refuse_new_engine_devices(current: &Model, next: &Model) -> Result<(), Error> {
+    let replaced = current.endpoints.values().filter(|old| {
+        let new = next.endpoints.get(&old.spec.name);
+        matches!(old.spec.device, PortDevice::Handover { .. })
+            && new.is_some_and(|new| new.origin == Origin::Api && new.id != old.id)
+            && old.origin == Origin::Api
+    });
+    let replaced = Vec::from_iter(replaced.map(|endpoint| &endpoint.spec));
+    let Some(name) = replaced.first().map(|port| port.network.clone()) else { return Ok(()) };
+    let users = replaced.iter().filter(|port| port.network == name).take(MAX_LISTED_USERS);
+    let users = users.map(|port| format!("endpoint `{}`", port.name)).collect();
+    Err(Error::InUse { kind: Kind::Network, name, users })
 }
 
 /// The error for a network or a peer that the file no longer has, and that `lost` objects use.

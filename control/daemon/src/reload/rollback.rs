@@ -90,9 +90,9 @@ impl Daemon {
         let super::Reloaded { added, changed, removed, .. } = result.inspect_err(|_| {
             self.rollback.timer.iter_mut().for_each(|timer| timer.has_failed = true);
         })?;
+        tracing::warn!(added, changed, removed, "the reload was not confirmed, and is rolled back");
         self.rollback.finish();
         self.local.prune_backend_states();
-        tracing::warn!(added, changed, removed, "the reload was not confirmed, and is rolled back");
         Ok(())
     }
 }
@@ -248,5 +248,17 @@ impl Timer {
     fn after(timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout.min(super::MAX_CONFIRM_TIMEOUT);
         Self { deadline, next_attempt: deadline, has_failed: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_was_set_back_leaves_no_time() {
+        let window = Window { start: Duration::from_secs(100), end: Duration::from_secs(160) };
+        let left = [99, 100, 130, 160, 161].map(|now| window.time_left(Duration::from_secs(now)));
+        assert_eq!(left.map(|time| time.as_secs()), [0, 60, 30, 0, 0]);
     }
 }
