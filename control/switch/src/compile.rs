@@ -150,6 +150,7 @@ pub fn compile_dry_run(live: &Tables, model: &Model, paths: &PeerPaths, seed: u6
     tables.groups = live.groups.clone();
     tables.clients_over_limit = Arc::clone(&live.clients_over_limit);
     tables.ports_over_limit = Arc::clone(&live.ports_over_limit);
+    tables.isolated_hosts = Arc::clone(&live.isolated_hosts);
     let networks = model.networks.values().filter(|network| network.trunk.is_none());
     for network in networks {
         let Some(live_row) = live.segment(network.id) else { continue };

@@ -6,6 +6,7 @@ pub mod anti_spoof;
 pub mod guest;
 pub(crate) mod host_port;
 pub(crate) mod hub;
+mod isolated_host;
 pub mod lan;
 pub mod mss;
 pub mod multicast;
@@ -179,6 +180,7 @@ pub fn forward<'t, T: Trace>(
 ) -> Step<(Egress, &'t Port)> {
     let flood_verdict = Break(Verdict::Flood(from.segment, List::ALL));
     if addresses.is_to_group() {
+        isolated_host::check(tables, from, addresses, packet)?;
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
     let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood_verdict };
@@ -204,6 +206,7 @@ pub fn forward<'t, T: Trace>(
         }
         None => {
             state.trace::<T>(|| TraceEvent::Unknown(key.mac()));
+            isolated_host::check(tables, from, addresses, packet)?;
             anti_spoof::storm_control(state, from.port)?;
             flood_verdict
         }

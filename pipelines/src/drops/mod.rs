@@ -21,7 +21,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     ROGUE_ROUTER = "rogue_router", "An endpoint sent a router advertisement or redirect; only the gateway may.";
     STORM = "storm", "Broadcast, multicast or unknown unicast from the port exceeded its storm limit.";
     HAIRPIN = "hairpin", "The destination is behind the frame's ingress port.";
-    ISOLATED = "isolated", "Endpoints of an isolated network reach the gateway, not each other.";
+    ISOLATED = "isolated", "Endpoints of an isolated network reach the gateway, but neither each other nor the host on their parent.";
     RESERVED_GROUP = "reserved_group", "A link-local control frame (IEEE 802.1D, 01:80:c2:00:00:0x) is not forwarded by bridges.";
     NO_ROUTE = "no_route", "The gateway has no route to the destination.";
     STALE_EGRESS = "stale_egress", "The egress port has moved to another network, or a silent peer knows only an earlier owner of the address.";

@@ -122,7 +122,8 @@ impl Scope {
             direct,
             clients_over_limit,
             ports_over_limit,
-            // These tables are ignored, since multicast and ESP are never offloaded.
+            // These tables are ignored, since multicast, floods and ESP are never offloaded.
+            isolated_hosts: _,
             groups: _,
             inbound: _,
             nat_generation: _,

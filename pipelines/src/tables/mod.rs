@@ -50,7 +50,7 @@ use host::HostLink;
 use maps::{Neighbor, Neighbors, Peers, Vnis};
 use pages::Pages;
 use policy::Rules;
-pub use port::{Identity, Isolation, Port, Role};
+pub use port::{Identity, IsolatedHost, Isolation, Port, Role};
 use published::Published;
 pub use segment::{HostStack, Limits, Segment, Unknown};
 use snat::{DirectEgress, KernelEgress};
@@ -93,6 +93,8 @@ pub struct Tables {
     pub clients_over_limit: Arc<Vec<Neighbor>>,
     /// The sorted ports that have reached their limit of tracked ACL flows.
     pub ports_over_limit: Arc<Vec<PortId>>,
+    /// The host's addresses on the parents of isolated networks.
+    pub isolated_hosts: Arc<Vec<IsolatedHost>>,
     /// A generation counter for services and egress NAT. When it changes, conntrack entries must be
     /// revalidated.
     pub nat_generation: u64,
@@ -124,6 +126,7 @@ impl Tables {
             direct: None,
             clients_over_limit: Arc::default(),
             ports_over_limit: Arc::default(),
+            isolated_hosts: Arc::default(),
             nat_generation: 0,
         }
     }

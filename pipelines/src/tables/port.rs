@@ -189,6 +189,17 @@ impl Isolation {
     }
 }
 
+/// An address of the host on a parent, which the endpoints of an isolated network do not reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IsolatedHost {
+    /// The IP address, in the parent's untagged segment.
+    pub neighbor: super::maps::Neighbor,
+    /// The MAC address of its device.
+    pub mac: MacAddr,
+    /// Whether that is the parent itself, which only guests would reach, or else a macvlan device.
+    pub is_parent: bool,
+}
+
 /// The MAC and IP addresses of an endpoint or a gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {

@@ -103,6 +103,40 @@ fn host_with_one_card_reaches_its_guest_and_not_a_container() {
 }
 
 #[test]
+fn frames_that_isolated_keeps_from_the_host_are_counted() {
+    let testbed = Testbed::empty();
+    let hosts = Hosts::with_network(&testbed, Fabric::Lan, 1, &format!("{SUBNET} --isolated"));
+    let (host, client, guest) = (&hosts.hosts[0], hosts.on(0), hosts.add_guest(0, 11));
+    let container = hosts.add_container(0, 20, "--network vms");
+    add_addresses(&hosts.lan, "br0", &[address(1)]);
+    add_addresses(host, "eth0", &[address(2)]);
+    host.exec("ip link add shim link eth0 up type macvlan mode bridge");
+    add_addresses(host, "shim", &[address(3)]);
+    host.exec("ip route add 10.0.9.20 dev shim");
+    let assert_counted = |sender: &Container, receiver: u8| {
+        let drops = client.drops("isolated");
+        wait_until("the drop is counted", || {
+            assert!(!sender.can_ping(address(receiver)));
+            client.drops("isolated") > drops
+        });
+        sender.exec("ip neighbour flush all");
+    };
+    assert_counted(&guest, 2);
+    assert_counted(&container, 3);
+    let verdict =
+        |flow: &str| client.run_json(&format!("explain --json icmp {flow}"))["drops"].take();
+    assert_eq!(verdict("vm11 10.0.9.2")[0]["reason"], "isolated");
+    assert_eq!(verdict("c20 10.0.9.3")[0]["reason"], "isolated");
+    // A container would not reach the card's own address without `isolated` either.
+    assert_eq!(verdict("c20 10.0.9.2"), json!([]));
+    guest.wait_for_pings(address(1));
+
+    client.run("network update vms --unset isolated");
+    guest.wait_for_pings(address(2));
+    container.wait_for_pings(address(3));
+}
+
+#[test]
 fn doctor_says_that_devices_on_a_named_bridge_bypass_the_acl() {
     let testbed = Testbed::empty();
     let hosts = Hosts::single(&testbed, &format!("{SUBNET} --bridge brnet"));
