@@ -12,7 +12,10 @@ use super::{Api, body};
 impl Api {
     pub(crate) async fn explain(&self, body: Value) -> Reply {
         let query: Question = body::parse(body)?;
-        let simulator = Simulator::of(self.daemon.borrow().switch());
+        let floating = self.daemon.borrow().floating_reports().into_iter();
+        let holders = floating.filter(|it| !it.is_held_here).map(|it| (it.address, it.holder));
+        let simulator =
+            Simulator::of(self.daemon.borrow().switch()).with_other_holders(holders.collect());
         let labels = crate::names::local(&self.daemon.borrow());
         let result = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
         match result.map_err(ApiResponse::internal)? {

@@ -141,7 +141,7 @@ fn other_network_of<'m>(
 /// The ports whose LAN uses the host as its router, without `route_lan`.
 pub(crate) fn unrouted_lans(switch: &Switch) -> impl Iterator<Item = Check> {
     let model = switch.inventory.objects();
-    switch.unrouted_packets().filter_map(move |(id, packets)| {
+    switch.recent_drops(pipelines::drops::LAN_NOT_ROUTED).filter_map(move |(id, packets)| {
         let name = switch.ports.port(id)?.name();
         let port = &model.endpoints.get(name).filter(|port| !port.spec.route_lan)?.spec;
         let keys = if port.lan { "`route_lan = true`" } else { "`lan` and `route_lan` to true" };

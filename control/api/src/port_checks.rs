@@ -7,7 +7,10 @@ use doctor::{Check, SpoofingEndpoint};
 use model::Origin;
 use model::objects::Endpoint;
 use pipelines::drops::hints::remedy;
-use pipelines::drops::{SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND};
+use pipelines::drops::{
+    MTU_EXCEEDED, SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND, UNLISTED_DESTINATION,
+    UNLISTED_SOURCE,
+};
 use switch::Switch;
 use switch::dropping::Finding;
 use switch::plane::{Device, Port, PortOwner, Unoffloaded};
@@ -55,7 +58,7 @@ fn parent_with_mac<'s>(switch: &'s Switch, endpoint: &Endpoint) -> Option<&'s st
 /// host's routes, path MTU discovery is the normal case.
 pub(crate) fn oversized(switch: &Switch) -> impl Iterator<Item = Check> {
     let model = switch.inventory.objects();
-    switch.oversized_frames().filter_map(move |(id, frames)| {
+    switch.recent_drops(MTU_EXCEEDED).filter_map(move |(id, frames)| {
         let port = switch.ports.port(id)?;
         let limit = match port.owner() {
             PortOwner::Endpoint(endpoint) => {
@@ -71,6 +74,24 @@ pub(crate) fn oversized(switch: &Switch) -> impl Iterator<Item = Check> {
             format!("{frames} packets were too large for their receiver's port{limit}"),
             "raise the network's `mtu` and that of its cards, or lower the sender's",
         ))
+    })
+}
+
+/// The peers of routed links that use addresses which this host's `subnets` lack.
+pub(crate) fn unlisted(switch: &Switch) -> impl Iterator<Item = Check> {
+    let model = switch.inventory.objects();
+    let causes = [
+        (UNLISTED_SOURCE, "came from addresses outside its `subnets`"),
+        (UNLISTED_DESTINATION, "were for addresses that this host does not offer on the link"),
+    ];
+    causes.into_iter().flat_map(move |(reason, cause)| {
+        switch.recent_drops(reason).filter_map(move |(id, packets)| {
+            let peer = model.peers.values().find(|peer| peer.id == id)?;
+            let advice = remedy(reason).trim_end_matches('.');
+            let fix = format!("{advice}; `heddle capture {}` shows the addresses", peer.spec.name);
+            let check = Check::new("site", &peer.spec.name);
+            Some(check.warn(format!("{packets} of its packets {cause}"), fix))
+        })
     })
 }
 

@@ -227,6 +227,7 @@ impl Status {
         checks.extend(lan_checks::full_table(daemon.switch()));
         checks.extend(dhcp_checks::all(daemon));
         checks.extend(port_checks::oversized(daemon.switch()));
+        checks.extend(port_checks::unlisted(daemon.switch()));
         checks.extend(skipped_objects(daemon));
         for mut check in checks.into_iter().filter(Check::is_problem) {
             check.rename(|text| names.replace(text));

@@ -25,6 +25,7 @@ mod forwarding;
 mod host;
 mod link;
 mod networks;
+mod prediction;
 mod record;
 pub mod routes;
 mod ruleset;

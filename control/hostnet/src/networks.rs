@@ -58,6 +58,8 @@ pub struct Forward {
     pub is_floating: bool,
     /// For ports that are published on a floating address alone: their first mesh port.
     pub mesh_port: Option<u16>,
+    /// If `sockets` leads a floating address to the proxy: the proxy's own targets.
+    pub proxied_to: Vec<SocketAddr>,
     /// Whether a container engine binds the ports itself, so that heddle must not.
     pub is_reserved_by_engine: bool,
 }
@@ -132,8 +134,9 @@ impl HostSetup {
         client: IpAddr,
         to: SocketAddr,
     ) -> Option<(IpAddr, SocketAddr)> {
-        let forward @ Forward { publication, sockets, .. } =
+        let forward @ Forward { publication, .. } =
             self.forward(protocol, to).filter(|forward| self.is_proxied(forward, client, to))?;
+        let sockets = if forward.is_floating { &forward.proxied_to } else { &forward.sockets };
         let prefers_v4 = publication.address.is_some_and(|address| address.is_ipv4());
         let target = *sockets.iter().min_by_key(|socket| socket.is_ipv4() != prefers_v4)?;
         let mut gateways = self.on_link().flat_map(NetworkDevice::assigned_gateways);
@@ -141,7 +144,9 @@ impl HostSetup {
             return Some((gateway.addr(), forward.at_offset(target, to)?));
         }
         let placeholder = publication.targets.iter().find(|ip| ip.is_ipv4() == target.is_ipv4())?;
-        Some((self.transit(target.is_ipv4())?.client, SocketAddr::new(*placeholder, to.port())))
+        let port =
+            if forward.is_floating { forward.at_offset(target, to)?.port() } else { to.port() };
+        Some((self.transit(target.is_ipv4())?.client, SocketAddr::new(*placeholder, port)))
     }
 
     /// Whether the rules let a client pass to the proxy's socket.
@@ -153,6 +158,7 @@ impl HostSetup {
             device.is_bridge && forward.sockets.iter().any(|target| device.contains(target.ip()))
         });
         let skips_dnat = !forward.has_dnat(to.is_ipv4())
+            || !forward.proxied_to.is_empty()
             || to.ip() == Ipv6Addr::LOCALHOST
             || matches!(client, IpAddr::V6(client) if client.is_unicast_link_local())
             || is_hairpin;
@@ -182,6 +188,7 @@ impl Forward {
             alternatives: Vec::new(),
             is_floating: false,
             mesh_port: None,
+            proxied_to: Vec::new(),
             is_reserved_by_engine: false,
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use config::{Firewall, GatewayMode};
+use config::Firewall;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
@@ -143,20 +143,6 @@ impl HostSetup {
     /// The published ports.
     pub fn publications(&self) -> impl Iterator<Item = &Publication> {
         self.forwards.iter().map(|forward| &forward.publication)
-    }
-
-    /// Whether heddle's own rules drop every new connection that the host would forward from the
-    /// device `input` to this address of a network.
-    pub fn is_closed_to(&self, input: &str, address: IpAddr) -> bool {
-        let is_closed = |device: &NetworkDevice| {
-            device.name != input
-                && device.network.mode(address.is_ipv4()) == GatewayMode::Nat
-                && device.network.direct_inputs().next().is_none()
-        };
-        let mut subnets = self.closed_ports.iter().flat_map(|port| &port.subnets);
-        self.firewall != Firewall::Off
-            && (self.device_of(address).is_some_and(is_closed)
-                || subnets.any(|subnet| subnet.contains(&address)))
     }
 
     /// Whether `address` is one of the floating addresses.

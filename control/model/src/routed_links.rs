@@ -49,6 +49,34 @@ impl RoutedLink {
         subnets.any(|subnet| subnet.addr().is_ipv4() == is_v4)
     }
 
+    /// The peer whose site has an address. The longest prefix decides.
+    pub fn peer_with(&self, address: IpAddr) -> Option<&LinkPeer> {
+        let (length, peer) = self.longest_route(address)?;
+        self.longest_own_prefix(address).is_none_or(|own| own < length).then_some(peer)
+    }
+
+    /// Whether the peers may reach an address as one of this site's.
+    pub fn is_own(&self, address: IpAddr) -> bool {
+        self.longest_own_prefix(address).is_some() && self.peer_with(address).is_none()
+    }
+
+    /// The host's address on the link, in the IP version of `destination`.
+    pub fn source_for(&self, destination: IpAddr) -> Option<IpAddr> {
+        self.port.addresses.iter().map(IpNet::addr).find(|it| it.is_ipv4() == destination.is_ipv4())
+    }
+
+    fn longest_route(&self, address: IpAddr) -> Option<(u8, &LinkPeer)> {
+        let routes = self.peers.iter().flat_map(|peer| peer.routes().map(move |it| (it.0, peer)));
+        let matches = routes.filter(|(prefix, _)| prefix.contains(&address));
+        matches.map(|(prefix, peer)| (prefix.prefix_len(), peer)).max_by_key(|(length, _)| *length)
+    }
+
+    fn longest_own_prefix(&self, address: IpAddr) -> Option<u8> {
+        let addresses = self.port.addresses.iter().map(|own| IpNet::from(own.addr()));
+        let prefixes = self.port.spec.subnets.iter().copied().chain(addresses);
+        prefixes.filter(|prefix| prefix.contains(&address)).map(|it| it.prefix_len()).max()
+    }
+
     fn of(model: &Model, port: &Arc<Endpoint>) -> Option<Self> {
         let network = model.networks.get(&port.spec.network).filter(|it| it.vni.is_some())?;
         let to_link_peer = |peer: &Arc<Peer>| {

@@ -1,9 +1,8 @@
 //! Finds the rule that would allow a simulated packet.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use dataplane::ids::PortId;
-use dataplane::wire::protocol;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::connection_log::Judgement;
@@ -11,7 +10,7 @@ use switch::access::log::{DeniedFlow, Remedy, find_remedy};
 
 use super::Simulator;
 use super::ingress::IngressFrame;
-use super::request::{Packet, Protocol};
+use super::request::Packet;
 
 impl Simulator {
     /// The remedy for a denial by the rules of `receiver`, or else by those of the sender.
@@ -22,8 +21,11 @@ impl Simulator {
         events: &[TraceEvent],
         receiver: Option<PortId>,
     ) -> Option<Remedy> {
+        // Rules have one name for ICMP in both IP versions.
         let (protocol, [source, destination]) = match packet {
-            Packet::Flow(flow) => (protocol_number(flow.protocol), input.sockets?),
+            Packet::Flow(flow) => {
+                (flow.protocol.number(Ipv4Addr::UNSPECIFIED.into()), input.sockets?)
+            }
             Packet::Frame(_) => flow_of(&input.frame)?,
         };
         let mut judgement = Judgement::default();
@@ -45,15 +47,6 @@ impl Simulator {
         let endpoint = self.model.members().find(|endpoint| endpoint.id == port)?;
         let flow = DeniedFlow { is_outgoing, protocol, other, judgement };
         find_remedy(&self.model, &self.paths, &self.dns, endpoint, flow)
-    }
-}
-
-const fn protocol_number(protocol: Protocol) -> u8 {
-    match protocol {
-        Protocol::Tcp => protocol::TCP,
-        Protocol::Udp => protocol::UDP,
-        Protocol::Sctp => protocol::SCTP,
-        Protocol::Icmp => protocol::ICMP,
     }
 }
 

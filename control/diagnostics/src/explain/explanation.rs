@@ -14,7 +14,7 @@ use serde_json::Value;
 use switch::access::log::Remedy;
 use switch::plane::LinkFault;
 
-use super::host_kernel::KernelVerdict;
+use super::host_kernel::{KernelVerdict, UNPUBLISHED_PORT};
 use super::offload::FlowOffload;
 use crate::replay::engine::{FrameTrace, egress_ports};
 use crate::trace::{Names, TraceLine, describe_drop};
@@ -105,20 +105,39 @@ impl Explanation {
         let explanation = Self { passes, to, drops, note, offload, steps, answers: replies, text };
         let all_events = events.iter().chain(reply_events);
         let lines = all_events.map(|event| TraceLine { told: event, names }.without_timestamp());
-        let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
+        let lines = lines.chain(kernel.as_deref().map(kernel_line));
         let lines = lines.chain(explanation.offload.as_ref().map(FlowOffload::to_line));
         Self { text: explanation.to_text(verdict, lines.collect()), ..explanation }
+    }
+
+    /// The explanation of a packet that heddle never receives.
+    pub(super) fn from_kernel(verdict: Option<KernelVerdict>) -> Self {
+        let (line, drop) = verdict.map(|it| (kernel_line(&it.text), it.drop)).unzip();
+        let (to, steps, answers, drops) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::from_iter(drop.flatten()));
+        let passes = drops.is_empty();
+        let explanation = Self {
+            passes,
+            to,
+            drops,
+            note: None,
+            offload: None,
+            steps,
+            answers,
+            text: String::new(),
+        };
+        Self { text: explanation.to_text(None, Vec::from_iter(line)), ..explanation }
     }
 
     /// Replaces the text for a packet to the host's own address. Only the simulation passes such a
     /// packet to the pipeline.
     pub(super) fn for_unpublished_port(self) -> Self {
-        let note = "heddle publishes no such port, so the host's kernel handles this packet";
+        let note = UNPUBLISHED_PORT;
         let text = format!("result: {note}\n  to pass: {}", remedy(drops::NOT_TUNNELED));
         Self { note: Some(note.to_owned()), text, ..self }
     }
 
-    /// Continues with the packet that the proxy sends for this one.
+    /// Continues with the packet that the host's kernel or the proxy sends for this one.
     pub(super) fn followed_by(self, next: Self) -> Self {
         let steps_text = self.text.rsplit_once("\nresult: ").map_or("", |(steps, _)| steps);
         let text = format!("{steps_text}\n{}", next.text);
@@ -129,6 +148,7 @@ impl Explanation {
         let port_list = self.to.join(", ");
         let outcome = match verdict {
             _ if !self.passes => "not delivered".to_owned(),
+            None => "delivered to the host".to_owned(),
             Some(Verdict::Reply(_)) => "answered by heddle".to_owned(),
             Some(Verdict::Punt(_)) if port_list.is_empty() => {
                 "delivered to the host stack".to_owned()
@@ -147,6 +167,10 @@ impl Explanation {
         let summary = Vec::from_iter([format!("result: {outcome}")].into_iter().chain(advice));
         note.chain(trace_lines).chain(summary).collect::<Vec<_>>().join("\n")
     }
+}
+
+fn kernel_line(text: &str) -> String {
+    format!("  kernel   {text}")
 }
 
 /// The events, with a drop in place of each answer to a packet that a rule rejects.

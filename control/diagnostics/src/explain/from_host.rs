@@ -1,78 +1,36 @@
-//! Simulates flows that reach heddle through the host's kernel: DNATed and proxied connections to
-//! published ports, and traffic of host processes.
+//! What `heddle explain` knows of the host's kernel: its addresses, its routes into heddle, and
+//! the proxy for published ports.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use config::OUTSIDE;
 use config::service::BackendTarget;
-use dataplane::ids::{MacAddr, PortId};
-use dataplane::wire::protocol;
+use dataplane::ids::PortId;
+use dataplane::wire::esp;
 use hostnet::{HostSetup, firewall};
-use model::objects::{Endpoint, Model};
+use model::objects::{Endpoint, Model, Network};
+use model::{LinkPeer, RoutedLink, Underlay};
 use pipelines::nat::published::RELAY_MAC;
 use pipelines::packet::proxy_option::{ClientNetwork, ProxyOption};
 
-use super::host_kernel::KernelVerdict;
-use super::ingress::{IngressFrame, RequestError, build_packet, socket_addresses};
+use super::hop::{Input, Outlet, Transit};
+use super::ingress::{IngressFrame, build_packet};
 use super::packet::{build_frame, with_proxy_option};
-use super::request::{Flow, Host, Packet, Protocol, Question};
+use super::request::{Flow, Protocol};
 
 /// The devices, routes and NAT rules that heddle has configured in the host's kernel.
 pub(super) struct HostKernel<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a HostSetup,
+    /// The floating addresses that this host does not hold, each with the host that does.
+    pub(super) other_holders: &'a BTreeMap<IpAddr, Option<String>>,
     /// Whether the state comes from a running daemon rather than a file, so that this host's
     /// addresses and firewall can be consulted.
     pub(super) is_live: bool,
 }
 
-impl HostKernel<'_> {
-    /// The frame that the host's kernel would pass to heddle, and the kernel's routing and firewall
-    /// result for it. `None` if the flow does not enter through the kernel.
-    pub(super) fn build_ingress_frame(
-        &self,
-        request: &Question,
-        is_syn: bool,
-    ) -> Result<Option<(IngressFrame, Option<KernelVerdict>)>, RequestError> {
-        let (Packet::Flow(flow), None) = (&request.packet, &request.from) else { return Ok(None) };
-        let Host::Address(source) = &flow.source.host else { return Ok(None) };
-        let Host::Address(destination) = &flow.destination.host else { return Ok(None) };
-        if self.is_endpoint(*source) {
-            return Ok(None);
-        }
-        let [client, service] = socket_addresses(flow, [*source, *destination])?;
-        let protocol = published_protocol(flow);
-        let option = ProxyOption::new(client, service.ip());
-        if let Some(input) = self.build_proxy_frame(flow, [client, service], option, is_syn) {
-            let flow = firewall_flow(protocol, [client, service]);
-            let verdict = self.is_live.then(|| KernelVerdict::for_proxy(&flow, &self.setup.device));
-            return Ok(Some((input, verdict)));
-        }
-        let dnat_to = self.dnat_target(protocol, service);
-        let to = dnat_to.unwrap_or(service);
-        let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
-        let is_from_gateway = |network: &Arc<model::objects::Network>| {
-            network.spec.subnet_of(to.ip()).is_some_and(|subnet| subnet.gateway == Some(*source))
-        };
-        if dnat_to.is_none() && !self.model.networks.values().any(is_from_gateway) {
-            return Ok(None);
-        }
-        let note =
-            dnat_to.map(|to| format!("the host's kernel DNATs {service} to {to} on {device}"));
-        let is_forwarded =
-            dnat_to.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
-        let verdict = is_forwarded.then(|| {
-            let flow = firewall_flow(protocol, [client, to]);
-            KernelVerdict::for_inbound(&flow, [&self.setup.device, device], service.ip())
-        });
-        let frame = build_frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
-        Ok(Some((
-            IngressFrame { port: port.id, frame, sockets: Some([client, to]), client: None, note },
-            verdict,
-        )))
-    }
-
+impl<'a> HostKernel<'a> {
     /// The frame that the proxy sends for an endpoint's packet that heddle has passed to the
     /// kernel. Without a running daemon, only the gateways are known as the host's addresses.
     pub(super) fn proxy_frame_for_endpoint(
@@ -81,8 +39,7 @@ impl HostKernel<'_> {
         port: PortId,
         sockets @ [client, service]: [SocketAddr; 2],
     ) -> Option<IngressFrame> {
-        let mut subnets = self.model.networks.values().flat_map(|network| &network.spec.subnets);
-        let is_known = self.is_live || subnets.any(|subnet| subnet.gateway == Some(service.ip()));
+        let is_known = self.is_live || self.is_gateway(service.ip());
         let is_link_local = matches!(client.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
         let option = match self.network_of(port).filter(|_| !is_link_local) {
             Some(network) => Some(ProxyOption::of_endpoint(client, network)),
@@ -98,19 +55,19 @@ impl HostKernel<'_> {
     }
 
     /// The frame that the proxy sends for a client; `None` if it does not serve that one.
-    fn build_proxy_frame(
+    pub(super) fn build_proxy_frame(
         &self,
         flow: &Flow,
         [client, service]: [SocketAddr; 2],
         option: Option<ProxyOption>,
         is_syn: bool,
     ) -> Option<IngressFrame> {
-        let protocol = published_protocol(flow);
+        let protocol = flow.protocol.number(service.ip());
         let (source, to) = self.setup.proxy_connection(protocol, client.ip(), service)?;
-        if client.is_ipv4() != service.is_ipv4() || !self.reaches_kernel(protocol, service) {
+        if client.is_ipv4() != service.is_ipv4() || !self.may_publish_at(service.ip()) {
             return None;
         }
-        let (port, macs, device) = self.route_to(to.ip())?;
+        let Outlet { port, macs, device } = self.network_outlet(to.ip())?;
         let sockets = [SocketAddr::new(source, client.port()), to];
         let mut packet = build_packet(flow, sockets, is_syn).ok()?;
         let mut subject = "the host".to_owned();
@@ -124,18 +81,11 @@ impl HostKernel<'_> {
         );
         let frame = build_frame(macs, None, &packet);
         let client = option.map(|_| client.ip());
-        Some(IngressFrame {
-            port: port.id,
-            frame,
-            sockets: Some(sockets),
-            client,
-            note: Some(note),
-        })
+        Some(IngressFrame { port, frame, sockets: Some(sockets), client, note: Some(note) })
     }
 
-    /// How the host's kernel reaches `address`: the switch port, the source and destination MAC
-    /// addresses, and the host device's name.
-    fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
+    /// How the host's kernel reaches an address in one of heddle's networks.
+    pub(super) fn network_outlet(&self, address: IpAddr) -> Option<Outlet<'a>> {
         let model = self.model;
         let Some(device) = self.setup.device_of(address) else {
             let is_routed_via_outside_tap =
@@ -143,53 +93,121 @@ impl HostKernel<'_> {
                     || self.setup.publications().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
             let macs = [port.mac, network.gateway_mac];
-            return is_routed_via_outside_tap.then_some((&**port, macs, &*self.setup.device));
+            return is_routed_via_outside_tap.then_some(Outlet {
+                port: port.id,
+                macs,
+                device: &self.setup.device,
+            });
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| host_device_name(model, port) == Some(&device.name))?;
         let owner = model.address_owner(port.segment, &BackendTarget::Address(address, None));
-        Some((port, [port.mac, owner.map_or(RELAY_MAC, |neighbor| neighbor.mac)], &device.name))
+        let macs = [port.mac, owner.map_or(RELAY_MAC, |neighbor| neighbor.mac)];
+        Some(Outlet { port: port.id, macs, device: &device.name })
     }
 
-    fn is_endpoint(&self, address: IpAddr) -> bool {
+    /// The peer whose site has an address. A subnet to which the host is attached is its own, even
+    /// if a peer's summary covers it.
+    pub(super) fn linked_peer(&self, address: IpAddr) -> Option<(&'a RoutedLink, &'a LinkPeer)> {
+        let mut links = self.model.routed_links().iter();
+        let (link, peer) = links.find_map(|link| Some((link, link.peer_with(address)?)))?;
+        let is_attached = self.network_with(address).is_some_and(|it| it.id != link.segment());
+        let route = self.is_live.then(|| firewall::Device::towards(address)).flatten();
+        (!is_attached && route.is_none_or(|it| it.name == link.device())).then_some((link, peer))
+    }
+
+    /// The name of the device that leads to an address, which is empty if that is unknown. `None`
+    /// for the host's own addresses.
+    pub(super) fn device_towards(&self, address: IpAddr) -> Option<String> {
+        let is_own = self.is_gateway(address)
+            || self.is_link_address(address)
+            || self.underlay_at(address).is_some()
+            || self.is_live && firewall::is_local(address).unwrap_or_default();
+        let device = || self.is_live.then(|| firewall::Device::towards(address)).flatten();
+        (!is_own).then(|| device().unwrap_or_default().name)
+    }
+
+    /// Whether an address is that of an endpoint, other than the host's port on a routed link.
+    pub(super) fn is_endpoint(&self, address: IpAddr) -> bool {
         let target = BackendTarget::Address(address, None);
         let mut networks = self.model.networks.values();
         networks.any(|network| self.model.address_owner(network.id, &target).is_some())
+            && !self.is_link_address(address)
     }
 
-    /// The address to which the kernel DNATs a published port.
-    fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
+    pub(super) fn is_floating(&self, address: IpAddr) -> bool {
+        self.setup.is_floating(address) || self.other_holders.contains_key(&address)
+    }
+
+    pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
+        self.gateway_for(address) == Some(address)
+    }
+
+    /// Whether an address is in a network that a card attaches to a LAN.
+    pub(super) fn is_on_lan(&self, address: IpAddr) -> bool {
+        self.network_with(address).is_some_and(|network| {
+            network.spec.is_on_lan() || self.model.has_lan_port(&network.spec.name)
+        })
+    }
+
+    /// Whether a device is the host's in one of heddle's networks.
+    pub(super) fn is_own_device(&self, name: &str) -> bool {
+        self.setup.device == name || self.setup.devices.iter().any(|device| device.name == name)
+    }
+
+    pub(super) fn gateway_for(&self, address: IpAddr) -> Option<IpAddr> {
+        self.network_with(address)?.spec.subnet_of(address)?.gateway
+    }
+
+    pub(super) fn network_with(&self, address: IpAddr) -> Option<&'a Network> {
+        let mut networks = self.model.networks.values().map(|network| &**network);
+        networks.find(|network| network.spec.subnet_of(address).is_some())
+    }
+
+    pub(super) fn is_link_address(&self, address: IpAddr) -> bool {
+        let mut addresses = self.model.routed_links().iter().flat_map(|link| &link.port.addresses);
+        addresses.any(|own| own.addr() == address)
+    }
+
+    /// The address to which the kernel DNATs a published port. Without a running daemon, any
+    /// address may be the host's for an external client, but only a gateway for an endpoint.
+    pub(super) fn dnat_target(&self, transit: &Transit<'_>) -> Option<SocketAddr> {
+        let [_, to] = transit.sockets;
+        let protocol = transit.flow.protocol.number(to.ip());
+        let is_known =
+            self.is_live || !matches!(transit.input, Input::Heddle(_)) || self.is_gateway(to.ip());
         let target = self.setup.target(protocol, to);
-        target.filter(|_| self.reaches_kernel(protocol, to) && !to.ip().is_loopback())
+        target.filter(|_| is_known && self.may_publish_at(to.ip()) && !to.ip().is_loopback())
     }
 
-    /// Whether a packet is for the host, and XDP does not redirect it to heddle before netfilter
-    /// sees it.
-    fn reaches_kernel(&self, protocol: u8, to: SocketAddr) -> bool {
-        let underlay = self.model.underlay.as_deref();
-        let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
-        let mut xdp_ports = self.setup.bypassed.iter();
-        let is_redirected_by_xdp = is_underlay
-            && xdp_ports.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
-        // A link-local address cannot be bound without its device, which a request lacks.
-        let is_link_local = matches!(to.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let is_local =
-            is_underlay || is_link_local || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
-        is_local && !is_redirected_by_xdp
+    /// Whether heddle receives an external packet on the underlay, before netfilter sees it.
+    pub(super) fn is_for_underlay(&self, flow: &Flow, to: SocketAddr) -> bool {
+        let Some(underlay) = self.underlay_at(to.ip()) else { return false };
+        let protocol = flow.protocol.number(to.ip());
+        let tunnel_ports = [underlay.spec.vxlan_port, esp::UDP_PORT];
+        let mut xdp_ports = self.setup.bypassed.iter().filter(|_| underlay.address == to.ip());
+        flow.protocol == Protocol::Udp && tunnel_ports.contains(&to.port())
+            || xdp_ports.any(|(number, ports)| *number == protocol && ports.contains(&to.port()))
+    }
+
+    fn underlay_at(&self, address: IpAddr) -> Option<&'a Underlay> {
+        self.model.underlay.as_deref().filter(|it| it.addresses().any(|own| own == address))
+    }
+
+    /// Whether the host's published ports may answer at an address.
+    fn may_publish_at(&self, address: IpAddr) -> bool {
+        // A request lacks the device of a link-local address.
+        matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+            || !self.is_live
+            || self.setup.is_floating(address)
+            || self.device_towards(address).is_none()
     }
 }
 
-/// The IP protocol number of a flow; zero for a protocol whose published ports are not simulated.
-const fn published_protocol(flow: &Flow) -> u8 {
-    match flow.protocol {
-        Protocol::Tcp => protocol::TCP,
-        Protocol::Udp => protocol::UDP,
-        Protocol::Sctp | Protocol::Icmp => 0,
-    }
-}
-
-fn firewall_flow(protocol: u8, [client, to]: [SocketAddr; 2]) -> firewall::Flow {
-    let ports = Some((client.port(), to.port()));
+/// The headers of a connection's first packet.
+pub(super) fn firewall_flow(flow: &Flow, [client, to]: [SocketAddr; 2]) -> firewall::Flow {
+    let ports = (flow.protocol != Protocol::Icmp).then_some((client.port(), to.port()));
+    let protocol = flow.protocol.number(to.ip());
     firewall::Flow { source: client.ip(), destination: to.ip(), protocol, ports, is_new: true }
 }
 

@@ -2,23 +2,35 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dataplane::ids::MacAddr;
 use dataplane::port::pcap::Reader;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
-use hostnet::HostSetup;
 use hostnet::firewall::{Blocker, Flow, Onward, Outcome, shell_word};
+use pipelines::drops;
 
-use super::Dropped;
+use super::{Dropped, Protocol};
 
-#[derive(Debug, PartialEq, Eq)]
+pub(super) const UNPUBLISHED_PORT: &str =
+    "heddle publishes no such port, so the host's kernel handles this packet";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KernelVerdict {
     /// The line that describes the kernel's routing and firewall result.
     pub(super) text: String,
     /// Why the kernel drops the packet or its reply.
     pub(super) drop: Option<Dropped>,
+    exit: Exit,
+}
+
+/// Where the kernel's routes lead a packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Exit {
+    Unknown,
+    Host,
+    Device(String),
 }
 
 /// An in-memory pcap file of the frames that the simulated switch sends to the host's kernel.
@@ -26,34 +38,11 @@ pub(super) struct KernelVerdict {
 pub(super) struct HostCapture(Arc<Mutex<Vec<u8>>>);
 
 impl HostCapture {
-    /// The kernel's routing and firewall result for the first captured frame, if its destination is
-    /// `mac`. The kernel is consulted only if `is_live`: a configuration file may be meant for
-    /// another host.
-    pub(super) fn kernel_verdict(
-        &self,
-        setup: Option<&HostSetup>,
-        (device, mac): (&str, MacAddr),
-        is_live: bool,
-    ) -> Option<KernelVerdict> {
+    /// The headers of the first captured frame, if its destination is `mac`.
+    pub(super) fn first_flow(&self, mac: MacAddr) -> Option<Flow> {
         let capture = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let frame = Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes;
-        let flow = parse_flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
-        let link = setup.map_or("", |setup| &setup.device);
-        let is_closed = setup.is_some_and(|setup| setup.is_closed_to(device, flow.destination));
-        Some(match is_live.then(|| flow.path_from_device(link, device)) {
-            Some(Ok(Onward::Forwarded { .. })) if is_closed && flow.is_new => {
-                KernelVerdict::dropped(
-                    "host_firewall",
-                    "heddle's rules on the host keep networks from reaching each other",
-                    "Attach both ends to one network, or publish the port.",
-                )
-            }
-            Some(Ok(onward)) => KernelVerdict::from_path(&onward, flow.is_new),
-            Some(Err(error)) => {
-                KernelVerdict::accepted(&format!("its rules cannot be read: {error}"))
-            }
-            None => KernelVerdict::accepted("its rules are not checked with --config"),
-        })
+        parse_flow(&frame).filter(|_| frame.starts_with(&mac.0))
     }
 }
 
@@ -68,6 +57,108 @@ impl Write for HostCapture {
 }
 
 impl KernelVerdict {
+    /// The result for a packet that the kernel receives on `input` and does not translate. `closed`
+    /// is that of heddle's own rules, if they would not forward it. The kernel is consulted only if
+    /// `is_live`: a configuration file may be meant for another host.
+    pub(super) fn for_routed(
+        flow: &Flow,
+        [link, input]: [&str; 2],
+        closed: Option<Self>,
+        is_live: bool,
+    ) -> Self {
+        match (is_live.then(|| flow.path_from_device(link, input)), closed) {
+            (None | Some(Ok(Onward::Forwarded { .. })), Some(closed)) => closed,
+            (Some(Ok(onward)), _) => Self::from_path(&onward, flow.is_new),
+            (Some(Err(error)), _) => Self::accepted(&format!("its rules cannot be read: {error}")),
+            (None, None) => Self::accepted("its rules are not checked with --config"),
+        }
+    }
+
+    pub(super) fn for_closed_network(is_from_network: bool) -> Self {
+        let [sentence, remedy] = if is_from_network {
+            [
+                "heddle's rules on the host keep networks from reaching each other",
+                "Attach both ends to one network, or publish the port.",
+            ]
+        } else {
+            [
+                "heddle's rules on the host admit no new connection to this network's own addresses",
+                "Publish the port and connect to the host, or set the network's `gateway_mode` to `nat-unprotected`.",
+            ]
+        };
+        Self::dropped("host_firewall", sentence, remedy)
+    }
+
+    pub(super) fn for_unpublished_port() -> Self {
+        let Dropped { reason, remedy, .. } = drops::NOT_TUNNELED.into();
+        Self::dropped(&reason, UNPUBLISHED_PORT, &remedy)
+    }
+
+    pub(super) fn for_internal_client() -> Self {
+        let sentence = "heddle's rules on the host forward nothing from an internal network";
+        Self::dropped("host_firewall", sentence, "Attach both ends to one network.")
+    }
+
+    /// The result for a packet to a floating address that no published port takes.
+    pub(super) fn for_floating(protocol: Protocol, to: SocketAddr) -> Self {
+        if protocol == Protocol::Icmp {
+            return Self::accepted("the host answers pings at a floating address");
+        }
+        Self::dropped(
+            "unpublished_port",
+            &format!(
+                "no service answers at port {} of the floating address {}",
+                to.port(),
+                to.ip()
+            ),
+            "Publish the port on that address, in a service that has it in `floating`.",
+        )
+    }
+
+    /// The result for a packet to a floating address that this host cannot receive.
+    pub(super) fn for_unheld(address: IpAddr, holder: Option<&str>) -> Self {
+        let (holder, remedy) = match holder {
+            Some(holder) => (holder, "Run `heddle explain` on that host."),
+            None => ("no host", "`heddle status` says why."),
+        };
+        Self::dropped("not_held", &format!("{holder} holds the floating address {address}"), remedy)
+    }
+
+    /// The result for a packet into a routed link whose reply this host would drop.
+    pub(super) fn for_unlisted_source(source: IpAddr, port: &str) -> Self {
+        Self::dropped(
+            "unlisted_destination",
+            &format!("this host would drop the reply, since the link does not lead to {source}"),
+            &format!("Add the subnet of {source} to `subnets` of the port `{port}`."),
+        )
+    }
+
+    /// The result for a site's packet that takes no routed link.
+    pub(super) fn for_unlisted_destination(address: IpAddr) -> Self {
+        let remedy =
+            "If it is another site's, add its subnet to `subnets` of the peer that leads there.";
+        Self::dropped("not_linked", &unlisted(address), remedy)
+    }
+
+    /// Adds that the packet takes no routed link.
+    pub(super) fn beside_links(self, address: IpAddr) -> Self {
+        Self { text: format!("{}; {}", self.text, unlisted(address)), ..self }
+    }
+
+    pub(super) fn is_for_host(&self) -> bool {
+        self.exit == Exit::Host
+    }
+
+    /// Whether the packet passes, and nothing says that it takes another route.
+    pub(super) fn may_leave_by(&self, device: &str) -> bool {
+        self.drop.is_none()
+            && match &self.exit {
+                Exit::Unknown => true,
+                Exit::Host => false,
+                Exit::Device(name) => name == device,
+            }
+    }
+
     /// The kernel's routing and firewall result for a client's packet to a published port, after
     /// DNAT.
     pub(super) fn for_inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
@@ -90,12 +181,16 @@ impl KernelVerdict {
     fn from_path(onward: &Onward, has_reply: bool) -> Self {
         match onward {
             Onward::Local(outcome) => {
-                Self::from_firewall_outcomes("it is for the host", &[("it", outcome)])
+                let verdict =
+                    Self::from_firewall_outcomes("it is for the host", &[("it", outcome)]);
+                Self { exit: Exit::Host, ..verdict }
             }
             Onward::Forwarded { device, request, reply } => {
                 let outcomes = [("it", request), ("its reply", reply)];
                 let route = format!("its route is via {device}");
-                Self::from_firewall_outcomes(&route, &outcomes[..=usize::from(has_reply)])
+                let verdict =
+                    Self::from_firewall_outcomes(&route, &outcomes[..=usize::from(has_reply)]);
+                Self { exit: Exit::Device(device.clone()), ..verdict }
             }
             Onward::NoRoute => Self::dropped(
                 "host_no_route",
@@ -137,12 +232,17 @@ impl KernelVerdict {
     }
 
     fn accepted(detail: &str) -> Self {
-        Self { text: format!("the host's kernel routes and filters it; {detail}"), drop: None }
+        let text = format!("the host's kernel routes and filters it; {detail}");
+        Self { text, drop: None, exit: Exit::Unknown }
     }
 
     fn dropped(reason: &str, sentence: &str, remedy: &str) -> Self {
         Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::accepted(sentence) }
     }
+}
+
+fn unlisted(address: IpAddr) -> String {
+    format!("no peer has {address} in its `subnets`, so the packet takes no link")
 }
 
 fn parse_flow(frame: &[u8]) -> Option<Flow> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use model::objects::{Endpoint, Model, Network, Peer};
-use model::{Underlay, Uplink};
+use model::{RoutedLink, Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
 
@@ -188,7 +188,8 @@ fn guest_with_learned(model: &Model, address: IpAddr) -> Option<&Endpoint> {
 }
 
 /// The ingress port for an external source: the underlay if the destination is this host's address,
-/// otherwise the uplink or host port of the bridged network whose subnet contains the source.
+/// otherwise the uplink or host port of the bridged network whose subnet contains the source, or
+/// else the destination, which the LAN's router reaches.
 fn ingress_port_of_external_source<'m>(
     model: &'m Model,
     source: IpAddr,
@@ -199,9 +200,13 @@ fn ingress_port_of_external_source<'m>(
     if let Some(underlay) = underlay.filter(|underlay| underlay.addresses().any(is_destination)) {
         return Some(IngressPort::Underlay(underlay));
     }
-    let mut networks = model.networks.values();
-    let network = networks.find(|network| {
-        network.spec.parent.is_some() && network.spec.subnet_of(source).is_some()
+    let network_with = |address| {
+        let mut networks = model.networks.values();
+        networks.find(|it| it.spec.parent.is_some() && it.spec.subnet_of(address).is_some())
+    };
+    let network = network_with(source).or_else(|| match to {
+        Host::Address(destination) => network_with(*destination),
+        Host::Name(_) => None,
     })?;
     let uplink = model.uplinks.get(&network.spec.parent.as_ref()?.device);
     let host_port = || model.host_port(&network.spec.name).map(|port| IngressPort::Endpoint(port));
@@ -269,12 +274,13 @@ impl<'m> InternalFlow<'m> {
         let (segment, vlan) = segment_and_vlan(ingress, network, flow.vlan);
         let addresses = resolve_addresses(model, network, segment, ingress, flow)?;
         let target = BackendTarget::Address(addresses[0], None);
+        let mut linked_peers = link_of(model, network).into_iter().flat_map(|link| &link.peers);
         let source_mac = match ingress {
-            IngressPort::Endpoint(endpoint) => endpoint.mac,
-            _ => {
-                model.address_owner(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac)
-            }
+            IngressPort::Endpoint(endpoint) => Some(endpoint.mac),
+            _ => linked_peers.find(|it| it.peer.id == ingress.id()).map(|it| it.mac),
         };
+        let owner = || model.address_owner(segment, &target).map(|endpoint| endpoint.mac);
+        let source_mac = source_mac.or_else(owner).unwrap_or(EXTERNAL_MAC);
         Ok(Self { model, ingress, network, segment, vlan, addresses, source_mac })
     }
 
@@ -311,6 +317,9 @@ impl<'m> InternalFlow<'m> {
         if let Some(group) = crate::addresses::group_mac(destination, is_broadcast) {
             return NextHop::Mac(group);
         }
+        if let Some(mac) = self.router_on_link() {
+            return NextHop::Mac(mac);
+        }
         let is_on_link = subnet.is_none_or(|subnet| subnet.prefix.contains(&destination));
         let find_router = || {
             let name = if source.is_ipv4() { "router" } else { "router6" };
@@ -333,6 +342,16 @@ impl<'m> InternalFlow<'m> {
         mac.map_or(NextHop::Unknown(next_hop), NextHop::Mac)
     }
 
+    /// On a routed link, a peer sends everything to the host, and the host to the peer whose site
+    /// has the destination.
+    fn router_on_link(&self) -> Option<MacAddr> {
+        let link = link_of(self.model, self.network)?;
+        match self.ingress {
+            IngressPort::Peer(_) => Some(link.port.mac),
+            _ => link.peer_with(self.addresses[1]).map(|peer| peer.mac),
+        }
+    }
+
     /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption,
     /// at the peer's port.
     fn encapsulate(&self, peer: &Peer, inner: &[u8]) -> Result<(PortId, Vec<u8>), RequestError> {
@@ -347,8 +366,12 @@ impl<'m> InternalFlow<'m> {
     }
 }
 
+fn link_of<'m>(model: &'m Model, network: &Network) -> Option<&'m RoutedLink> {
+    model.routed_links().iter().find(|link| link.segment() == network.id)
+}
+
 /// The network in which a flow starts. If the port carries several, prefers one that contains the
-/// source or the destination.
+/// source, then a routed link, and then one that contains the destination.
 fn select_network<'m>(
     model: &'m Model,
     ingress: IngressPort<'m>,
@@ -364,6 +387,7 @@ fn select_network<'m>(
     };
     let network_of = |end| networks().find(|network| is_in_network(network, end));
     let network = network_of(&flow.source)
+        .or_else(|| networks().find(|network| link_of(model, network).is_some()))
         .or_else(|| network_of(&flow.destination))
         .or_else(|| networks().next());
     network.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))

@@ -5,11 +5,13 @@
 //! engine. For a running daemon, that engine gets copies of all state that the pipeline writes: the
 //! relevant learned MAC addresses and connections, rate limiters and SA counters. Nothing changes
 //! and nothing is sent. State that depends on recent traffic (storm control, MAC-move damping) is
-//! treated as idle.
+//! treated as idle. If the pipeline passes the packet to the host's kernel, `hop` says with which
+//! frame it comes back.
 
 mod denial;
 mod explanation;
 mod from_host;
+mod hop;
 mod host_kernel;
 mod ingress;
 mod offload;
@@ -29,7 +31,7 @@ use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol;
-use hostnet::HostSetup;
+use hostnet::{HostSetup, firewall};
 use model::objects::Model;
 use pipelines::bridge::guest::DHCP_SERVER_PORT;
 use pipelines::context::state::WorkerState;
@@ -46,6 +48,7 @@ use thiserror::Error as ThisError;
 use crate::replay::engine::{OfflineEngine, SEED, egress_ports};
 use crate::trace::Names;
 use from_host::HostKernel;
+use hop::{Hop, Input, Transit};
 use host_kernel::{HostCapture, KernelVerdict};
 use ingress::{IngressFrame, build_ingress_frame};
 use offload::OffloadState;
@@ -77,15 +80,8 @@ pub enum Error {
 
 const DNS_PORT: u16 = 53;
 
-/// A flow that heddle passes to the host's kernel: its ingress port, and its sockets before SNAT.
-struct ToKernel {
-    port: PortId,
-    sockets: [SocketAddr; 2],
-}
-
-/// An ingress frame, with the host kernel's routing and firewall result if it passes through the
-/// kernel first.
-type Ingress = (IngressFrame, Option<KernelVerdict>);
+/// The most passes of one packet through the pipeline. More would be a routing loop.
+const MAX_PASSES: usize = 4;
 
 /// A snapshot of the switch, on which packets are simulated. Taking it is cheap, and the simulation
 /// can then run on another thread.
@@ -99,6 +95,8 @@ pub struct Simulator {
     /// The active ports whose frames reach nobody.
     link_faults: BTreeMap<PortId, LinkFault>,
     host_addresses: Vec<HostAddress>,
+    /// The floating addresses that this host does not hold, each with the host that does.
+    other_holders: BTreeMap<IpAddr, Option<String>>,
     /// Has the names that endpoints have resolved.
     dns: DnsAccess,
     now: Nanos,
@@ -141,6 +139,7 @@ impl Simulator {
                 switch.ports.iter().filter_map(|(id, port)| Some((*id, port.link_fault()?))),
             ),
             host_addresses: switch.host_addresses(),
+            other_holders: BTreeMap::new(),
             dns: plane.dns_server().access().clone(),
             now: plane.now(),
             live: Some(live),
@@ -165,36 +164,43 @@ impl Simulator {
             active_ports,
             link_faults,
             host_addresses,
+            other_holders: BTreeMap::new(),
             dns,
             now,
             live,
         })
     }
 
+    /// Adds the floating addresses that this host does not hold, each with the host that does.
+    #[must_use]
+    pub fn with_other_holders(self, other_holders: BTreeMap<IpAddr, Option<String>>) -> Self {
+        Self { other_holders, ..self }
+    }
+
     /// Simulates a packet, and explains the result.
     pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
         let request = &request.resolve_container_names(&self.model);
-        let (explanation, to_kernel) =
-            self.simulate(request, &|is_syn| self.build_ingress_frame(request, is_syn))?;
-        if let (Packet::Flow(flow), Some(ToKernel { port, sockets })) = (&request.packet, to_kernel)
-            && explanation.passes
-            && let Some(kernel) = self.host_kernel()
-            && let Some(input) = kernel.proxy_frame_for_endpoint(flow, port, sockets)
-        {
-            let (from_proxy, _) = self.simulate(request, &|_| Ok((input.clone(), None)))?;
-            return Ok(explanation.followed_by(from_proxy));
+        let (mut explanation, mut next) =
+            self.simulate(request, &|is_syn| self.first_hop(request, is_syn))?;
+        for _ in 1..MAX_PASSES {
+            let Some(frame) = next.take().filter(|_| explanation.passes) else { break };
+            let (pass, after) = self.simulate(request, &|_| Ok(Hop::of_frame(frame.clone())))?;
+            (explanation, next) = (explanation.followed_by(pass), after);
         }
         Ok(explanation)
     }
 
-    /// Simulates the frame that `build_frame` returns for a SYN, or for a later segment. Also
-    /// returns its origin, if it goes to the host's kernel.
+    /// Simulates one pass of the frame that `build_hop` returns for a SYN, or for a later segment.
+    /// Also returns the frame with which the host's kernel passes it back.
     fn simulate(
         &self,
         request: &Question,
-        build_frame: &dyn Fn(bool) -> Result<Ingress, RequestError>,
-    ) -> Result<(Explanation, Option<ToKernel>), Error> {
-        let (mut input, step) = build_frame(true)?;
+        build_hop: &dyn Fn(bool) -> Result<Hop, RequestError>,
+    ) -> Result<(Explanation, Option<IngressFrame>), Error> {
+        let (mut input, step) = match build_hop(true)? {
+            Hop { frame: Some(frame), verdict } => (frame, verdict),
+            Hop { frame: None, verdict } => return Ok((Explanation::from_kernel(verdict), None)),
+        };
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &input);
         let nat_table = copy_table(live.and_then(|live| live.nat_conntrack.as_deref()))?;
@@ -204,7 +210,7 @@ impl Simulator {
                 .iter(self.now.tick())
                 .any(|(entry, phase)| !phase.is_closed() && has_tcp_endpoints(&entry, sockets))
         {
-            input = build_frame(false)?.0;
+            input = build_hop(false)?.frame.unwrap_or(input);
         }
         let mut engine = self.build_engine(&input, nat_table, acl_table)?;
         let clock = Arc::new(ReplayClock::default());
@@ -227,9 +233,12 @@ impl Simulator {
         let out_ports = egress_ports(&trace.events);
         let host_egress =
             host_devices.iter().find(|(port, _)| out_ports.contains(port) && **port != input.port);
-        let kernel = host_egress.and_then(|(port, device)| {
-            captures.get(port)?.kernel_verdict(self.host_setup.as_ref(), *device, live.is_some())
+        let arrival = host_egress.and_then(|(port, (device, mac))| {
+            Some((captures.get(port)?.first_flow(*mac)?, *device))
         });
+        let hop = arrival.map(|(headers, device)| self.next_hop(request, &input, &headers, device));
+        let Hop { frame: next, verdict: kernel } = hop.transpose()?.unwrap_or_default();
+        let step = step.filter(|step| step.drop.is_some() || kernel.is_none());
         let names = Names::of(&self.model);
         let offload =
             |egress| Some(live?.offload.check_flow(&live?.tables, &names, &input, &trace, egress));
@@ -248,27 +257,52 @@ impl Simulator {
         if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
             return Ok((explanation.for_unpublished_port(), None));
         }
-        let sockets = host_egress.and(input.sockets);
-        Ok((explanation, sockets.map(|sockets| ToKernel { port: input.port, sockets })))
+        Ok((explanation, next))
     }
 
-    fn build_ingress_frame(
+    fn first_hop(&self, request: &Question, is_syn: bool) -> Result<Hop, RequestError> {
+        let mut request = request.clone();
+        if let (None, Packet::Flow(flow)) = (&request.from, &request.packet) {
+            let kernel = self.host_kernel();
+            if let Some(hop) = kernel.as_ref().map_or(Ok(None), |it| it.first_hop(flow, is_syn))? {
+                return Ok(hop);
+            }
+            if let Host::Address(source) = flow.source.host {
+                let peer = kernel.and_then(|kernel| kernel.linked_peer(source));
+                let port = self.host_address(source).map(|host| &host.port);
+                request.from = port.or(peer.map(|(_, it)| &it.peer.spec.name)).cloned();
+            }
+        }
+        build_ingress_frame(&self.model, &request, is_syn).map(Hop::of_frame)
+    }
+
+    /// What the kernel does with the packet that the pipeline has made of `input`, and that it
+    /// receives on `device` with these headers.
+    fn next_hop(
         &self,
         request: &Question,
-        is_syn: bool,
-    ) -> Result<Ingress, RequestError> {
-        if let Some(host_kernel) = self.host_kernel()
-            && let Some(input) = host_kernel.build_ingress_frame(request, is_syn)?
-        {
-            return Ok(input);
+        input: &IngressFrame,
+        headers: &firewall::Flow,
+        device: &str,
+    ) -> Result<Hop, RequestError> {
+        let Some(kernel) = self.host_kernel() else {
+            let verdict =
+                KernelVerdict::for_routed(headers, ["", device], None, self.live.is_some());
+            return Ok(Hop { frame: None, verdict: Some(verdict) });
+        };
+        let mut hop = Hop::default();
+        if let (Packet::Flow(flow), Some(original)) = (&request.packet, input.sockets) {
+            let (source_port, port) =
+                headers.ports.unwrap_or((original[0].port(), original[1].port()));
+            let sockets = [(headers.source, source_port), (headers.destination, port)];
+            let (sockets, is_syn) = (sockets.map(SocketAddr::from), headers.is_new);
+            let transit = Transit { flow, sockets, is_syn, input: Input::Heddle(device) };
+            hop = match kernel.proxy_frame_for_endpoint(flow, input.port, original) {
+                Some(frame) if !kernel.is_floating(original[1].ip()) => Hop::of_frame(frame),
+                _ => kernel.next_hop(&transit)?.unwrap_or_default(),
+            };
         }
-        let mut request = request.clone();
-        if let (None, Packet::Flow(flow)) = (&request.from, &request.packet)
-            && let Host::Address(source) = flow.source.host
-        {
-            request.from = self.host_address(source).map(|host| host.port.clone());
-        }
-        Ok((build_ingress_frame(&self.model, &request, is_syn)?, None))
+        Ok(Hop { verdict: hop.verdict.or_else(|| Some(kernel.forward(headers, device))), ..hop })
     }
 
     fn host_address(&self, address: IpAddr) -> Option<&HostAddress> {
@@ -308,7 +342,8 @@ impl Simulator {
 
     fn host_kernel(&self) -> Option<HostKernel<'_>> {
         let setup = self.host_setup.as_ref()?;
-        Some(HostKernel { model: &self.model, setup, is_live: self.live.is_some() })
+        let (model, other_holders) = (&self.model, &self.other_holders);
+        Some(HostKernel { model, setup, other_holders, is_live: self.live.is_some() })
     }
 
     /// The switch ports that connect to the host's network stack, each with the name and MAC
@@ -316,11 +351,11 @@ impl Simulator {
     fn host_devices(&self) -> BTreeMap<PortId, (&str, MacAddr)> {
         let ports = self.model.endpoints.values();
         let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
-        ports
-            .filter_map(|port| {
-                Some((port.id, (from_host::host_device_name(&self.model, port)?, port.mac)))
-            })
-            .collect()
+        let ports = ports.filter_map(|port| {
+            Some((port.id, (from_host::host_device_name(&self.model, port)?, port.mac)))
+        });
+        let links = self.model.routed_links().iter();
+        ports.chain(links.map(|link| (link.port.id, (link.device(), link.port.mac)))).collect()
     }
 
     /// Builds an offline engine with private copies of the FDB and conntrack entries that the

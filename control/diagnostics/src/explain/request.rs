@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use config::service::BackendTarget;
+use dataplane::wire::protocol;
 use derive_more::Display;
 use model::objects::Model;
 use serde::{Deserialize, Serialize};
@@ -117,10 +118,47 @@ impl Question {
             if let Host::Name(name) = &mut flow.destination.host {
                 resolve_name(name, Some(&flow.source.host));
             }
+            flow.resolve_routed_destination(model);
             source = Some(&flow.source.host);
         }
         request.from.iter_mut().for_each(|name| resolve_name(name, source));
         request
+    }
+}
+
+impl Protocol {
+    /// The protocol's number in a packet to `destination`.
+    pub(super) const fn number(self, destination: IpAddr) -> u8 {
+        match self {
+            Self::Tcp => protocol::TCP,
+            Self::Udp => protocol::UDP,
+            Self::Sctp => protocol::SCTP,
+            Self::Icmp if destination.is_ipv4() => protocol::ICMP,
+            Self::Icmp => protocol::ICMPV6,
+        }
+    }
+}
+
+impl Flow {
+    /// Replaces the destination's name by an address, if the source is an address that shares no
+    /// network with it.
+    fn resolve_routed_destination(&mut self, model: &Model) {
+        let (&Host::Address(source), Host::Name(name)) =
+            (&self.source.host, &self.destination.host)
+        else {
+            return;
+        };
+        let endpoint = model.endpoints.get(name).map(|endpoint| {
+            (&endpoint.spec.network, Vec::from_iter(endpoint.addresses.iter().map(|it| it.addr())))
+        });
+        let service = || model.services.get(name).map(|it| (&it.spec.network, it.vips.clone()));
+        let Some((network, addresses)) = endpoint.or_else(service) else { return };
+        let address = addresses.into_iter().find(|address| address.is_ipv4() == source.is_ipv4());
+        if let Some(address) =
+            address.filter(|_| !self.source.host.belongs_to_network(model, network))
+        {
+            self.destination.host = Host::Address(address);
+        }
     }
 }
 

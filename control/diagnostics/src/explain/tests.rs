@@ -106,6 +106,7 @@ fn delivered_packets_show_their_steps_and_egress_port() {
         ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),
         ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
         ("tcp 192.168.10.9 lan-1:22 from eth8", "lan-1", "  vlan     10: lan"),
+        ("tcp 198.51.100.7 lan-1:22", "lan-1", "  vlan     10: lan"),
     ] {
         let result = run_explain(&simulator, words);
         assert!(result.passes && result.drops.is_empty(), "{words}: {}", result.text);
@@ -145,6 +146,7 @@ fn dropped_packet_shows_its_reason_and_remedy() {
         ("tcp alone-1 198.51.100.7:80", "no_route", "must not be `internal`"),
         ("tcp web-3 web-3:80 from web-1", "spoofed_ip", "heddle show ports"),
         ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
+        ("tcp 203.0.113.9 web-1:80", "host_firewall", "`nat-unprotected`"),
         ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),
     ] {
         let explanation = run_explain(&simulator, words);
@@ -177,7 +179,7 @@ fn invalid_requests_name_the_problem() {
         ("tcp web-1 web-2:80 from web-9", "there is no port `web-9`"),
         ("tcp web-1 alone-1:80", "no endpoint or service `alone-1`"),
         ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
-        ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
+        ("tcp 203.0.113.9 10.0.7.65:80", "specify the ingress port with --from"),
     ] {
         let error = simulator.explain(&parse_request(words)).unwrap_err().to_string();
         assert!(error.contains(text), "{words}: {error}");

@@ -31,7 +31,7 @@ use netdev::netlink;
 pub use access::Access;
 pub use blocker::{Blocker, Outcome};
 pub use names::{shell_word, unusable_name};
-pub use onward::{Flow, Onward, disabled_ipv4_forwarding};
+pub use onward::{Flow, Onward, disabled_ipv4_forwarding, is_local};
 pub use packet::{Connection, Device, Original, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect, inspect_devices};

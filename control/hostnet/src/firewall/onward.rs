@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::IpAddr;
 
+use dataplane::wire::protocol::{ICMP, ICMPV6};
 use netdev::netlink::Netlink;
 
 use super::Error;
@@ -128,6 +129,10 @@ impl Flow {
         Ok(Some(Onward::Local(Ruleset::load(link)?.evaluate(&packet))))
     }
 
+    pub(crate) const fn is_icmp(&self) -> bool {
+        matches!(self.protocol, ICMP | ICMPV6)
+    }
+
     fn packet_from(&self, input: &str) -> Packet {
         Packet {
             version: Version::of(self.destination),
@@ -158,7 +163,8 @@ fn disabled_forwarding(version: Version, device: &str) -> Option<String> {
     (value.trim() == "0").then_some(sysctl)
 }
 
-fn is_local(address: IpAddr) -> Result<bool, Error> {
+/// Whether the host has an address.
+pub fn is_local(address: IpAddr) -> Result<bool, Error> {
     let routes = Netlink::open()?.local_routes()?.into_iter().filter(|route| route.is_local);
     let mut prefixes = routes.flat_map(|route| ipnet::IpNet::new(route.prefix.0, route.prefix.1));
     Ok(prefixes.any(|prefix| prefix.contains(&address)))

@@ -28,7 +28,7 @@ impl HostNetwork {
     pub(super) fn set_floating(&self, setup: &mut HostSetup) {
         setup.forwards.retain_mut(|forward| {
             if let Some(socket) = self.proxy_socket(forward) {
-                forward.sockets = vec![socket];
+                forward.proxied_to = std::mem::replace(&mut forward.sockets, vec![socket]);
             }
             !forward.is_floating || self.host_address(forward).is_some()
         });

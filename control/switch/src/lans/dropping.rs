@@ -62,6 +62,14 @@ const EXPECTED: [Reason; 24] = [
 const EXPECTED_ON_PARENTS: [Reason; 5] =
     [drops::UNKNOWN_VLAN, drops::UNTAGGED, drops::MALFORMED, drops::GROUP_SOURCE, drops::TOO_BIG];
 
+/// The drops that are reported even if the port forwards other frames. Of the frames above an MTU,
+/// only those had a known receiver: a card also receives large frames for other machines.
+const ALWAYS_REPORTED: [Reason; 4] = [
+    drops::MTU_EXCEEDED,
+    drops::LAN_NOT_ROUTED,
+    drops::UNLISTED_SOURCE,
+    drops::UNLISTED_DESTINATION,
+];
 /// How long a port is reported after the last of its [`Recent`] drops, in seconds.
 const RECENT_SECS: u32 = 60;
 
@@ -91,10 +99,8 @@ struct Record {
     /// The port's drop counters that are not zero.
     drops: BTreeMap<Reason, u64>,
     bucket: Bucket,
-    /// The frames above an MTU.
-    oversized: Recent,
-    /// The packets of a LAN that the host does not route for.
-    unrouted: Recent,
+    /// In the order of [`ALWAYS_REPORTED`].
+    recent: [Recent; ALWAYS_REPORTED.len()],
 }
 
 /// The drops of one reason, since the last quiet period.
@@ -118,18 +124,10 @@ impl Dropping {
         self.records.iter().filter_map(|(port, record)| record.bucket.finding(*port))
     }
 
-    /// The ports that have recently received frames above an MTU, with the number of those.
-    pub(crate) fn oversized(&self) -> impl Iterator<Item = (PortId, u64)> {
-        self.recent(|record| &record.oversized)
-    }
-
-    /// The ports whose LAN has recently used the host as its router, with the number of packets.
-    pub(crate) fn unrouted(&self) -> impl Iterator<Item = (PortId, u64)> {
-        self.recent(|record| &record.unrouted)
-    }
-
-    fn recent(&self, drops: fn(&Record) -> &Recent) -> impl Iterator<Item = (PortId, u64)> {
-        let counts = self.records.iter().map(move |(port, record)| (*port, drops(record).frames));
+    /// The ports that have recently dropped frames for one of [`ALWAYS_REPORTED`], with the number
+    /// of those.
+    pub(crate) fn recent(&self, reason: Reason) -> impl Iterator<Item = (PortId, u64)> {
+        let counts = self.records.iter().map(move |(port, record)| (*port, record.recent(reason)));
         counts.filter(|(_, frames)| *frames > 0)
     }
 
@@ -158,15 +156,20 @@ impl Dropping {
         self.sample(plane, ports, model);
         for record in self.records.values_mut() {
             record.bucket = Bucket::default();
-            (record.oversized, record.unrouted) = Default::default();
+            record.recent = Default::default();
         }
     }
 }
 
 impl Record {
     fn new(identity: &Arc<PortCounters>) -> Self {
-        let (frames, drops, bucket, oversized, unrouted) = Default::default();
-        Self { identity: Arc::clone(identity), frames, drops, bucket, oversized, unrouted }
+        let (frames, drops, bucket, recent) = Default::default();
+        Self { identity: Arc::clone(identity), frames, drops, bucket, recent }
+    }
+
+    fn recent(&self, reason: Reason) -> u64 {
+        let index = ALWAYS_REPORTED.iter().position(|reported| *reported == reason);
+        index.map_or(0, |index| self.recent[index].frames)
     }
 
     fn update(&mut self, counters: &[Arc<PortCounters>], is_parent: bool, elapsed_secs: u32) {
@@ -178,9 +181,9 @@ impl Record {
         let count_of = |wanted| {
             new_drops.iter().find(|(reason, _)| *reason == wanted).map_or(0, |(_, count)| *count)
         };
-        // Only these had a known receiver. A card also receives large frames for other machines.
-        self.oversized.add(count_of(drops::MTU_EXCEEDED), elapsed_secs);
-        self.unrouted.add(count_of(drops::LAN_NOT_ROUTED), elapsed_secs);
+        for (recent, reason) in self.recent.iter_mut().zip(ALWAYS_REPORTED) {
+            recent.add(count_of(reason), elapsed_secs);
+        }
         new_drops.retain(|(reason, _)| !is_expected(*reason, is_parent));
         self.bucket.add(&new_drops, forwarded, elapsed_secs);
     }
@@ -283,11 +286,11 @@ mod tests {
     fn frames_above_an_mtu_are_reported_for_a_minute() {
         let mut port = Port::new(true);
         port.second(drops::TOO_BIG, 67, 1000);
-        assert_eq!(port.record.oversized.frames, 0);
+        assert_eq!(port.record.recent(drops::MTU_EXCEEDED), 0);
         port.second(drops::MTU_EXCEEDED, 3, 1000);
         let counts = (0..67).map(|_| {
             port.second(drops::MTU_EXCEEDED, 0, 1000);
-            port.record.oversized.frames
+            port.record.recent(drops::MTU_EXCEEDED)
         });
         assert_eq!(counts.take_while(|frames| *frames == 3).count(), 59);
     }

@@ -1,6 +1,7 @@
 //! Links between sites: a peer behind NAT, tunnels that work one way, and fragmented outer packets.
 //! `heddle perf deadlines` bounds the times.
 
+mod explained;
 mod generated;
 mod hub;
 mod interference;
