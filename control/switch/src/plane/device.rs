@@ -288,6 +288,9 @@ pub(super) fn set_up(
     }
     if !config.source_routes.is_empty() {
         netlink.set_source_routes(link.index, &config.source_routes)?;
+    } else if link.up && !config.addresses.is_empty() {
+        // An engine's device has no addresses here, and gets its routes from `reply_routes`.
+        netlink.clear_source_routes(link.index)?;
     }
     Ok(())
 }

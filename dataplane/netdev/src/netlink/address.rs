@@ -205,7 +205,11 @@ impl Netlink {
         self.modify_device("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    fn delete_default_route(&mut self, mut route: RouteMessage, index: u32) -> Result<(), Error> {
+    pub(super) fn delete_default_route(
+        &mut self,
+        mut route: RouteMessage,
+        index: u32,
+    ) -> Result<(), Error> {
         // In a delete request, the scope `NoWhere` matches a route of any scope.
         route.header.scope = RouteScope::Nowhere;
         route.header.kind = RouteType::Unspec;

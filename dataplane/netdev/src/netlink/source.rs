@@ -1,6 +1,7 @@
 //! Source-based routing: replies leave by the device of their source address, whatever the default
 //! route is.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -65,9 +66,7 @@ impl Netlink {
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
         let table = TABLE_ID_BASE + index;
         for &(source, gateway) in routes {
-            let mut route = route_message(default_prefix(gateway.is_ipv6()), Some(gateway), index);
-            route.header.table = RouteHeader::RT_TABLE_UNSPEC;
-            route.attributes.push(RouteAttribute::Table(table));
+            let route = table_route(index, gateway.is_ipv6(), Some(gateway));
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
             self.modify_device("add a source route through", index, NewRoute(route), flags)?;
             for rule in source_rules(source, table) {
@@ -110,6 +109,20 @@ impl Netlink {
         ignore_errnos(&[Errno::OPNOTSUPP], self.remove_rules(index, |_| true))
     }
 
+    /// Like [`Netlink::remove_source_routes`], for a device that stays: it empties its table too.
+    pub fn clear_source_routes(&mut self, index: u32) -> Result<(), Error> {
+        let mut sources = Vec::new();
+        let list = |rules: Vec<RuleMessage>| sources.extend(rules.iter().filter_map(source_of));
+        ignore_errnos(&[Errno::OPNOTSUPP], self.rules_of(index).map(list))?;
+        if !sources.is_empty() {
+            self.remove_source_routes(index)?;
+        }
+        for is_ipv6 in BTreeSet::from_iter(sources.iter().map(IpAddr::is_ipv6)) {
+            self.delete_default_route(table_route(index, is_ipv6, None), index)?;
+        }
+        Ok(())
+    }
+
     fn remove_rules(
         &mut self,
         index: u32,
@@ -145,6 +158,14 @@ impl Netlink {
         };
         Ok(messages.into_iter().filter_map(own_rule).collect())
     }
+}
+
+/// The default route in a device's own table.
+fn table_route(index: u32, is_ipv6: bool, gateway: Option<IpAddr>) -> RouteMessage {
+    let mut route = route_message(default_prefix(is_ipv6), gateway, index);
+    route.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    route.attributes.push(RouteAttribute::Table(TABLE_ID_BASE + index));
+    route
 }
 
 fn source_of(rule: &RuleMessage) -> Option<IpAddr> {
