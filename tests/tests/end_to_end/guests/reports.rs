@@ -63,7 +63,7 @@ fn packets_above_the_networks_mtu_are_named() {
 #[test]
 fn skipped_ports_are_named() {
     let testbed = Testbed::empty();
-    let hosts = Hosts::single(&testbed, SUBNET);
+    let mut hosts = Hosts::single(&testbed, SUBNET);
     let client = hosts.on(0);
     hosts.create_port(0, 11, "--network vms");
     let path = testbed.directory().join("host-1.toml");
@@ -88,7 +88,10 @@ fn skipped_ports_are_named() {
     "#;
     let mac = config::derive_mac([ip("10.0.8.5")], "", 0).to_string();
     fs::write(&path, fs::read_to_string(&path).unwrap() + &tables.replace("MAC", &mac)).unwrap();
-    let reply = client.try_run("reload").unwrap();
-    assert!(!reply.contains("created at run time"), "{reply}");
+    assert_contains(&client.error_of("reload"), "would disconnect the endpoint `vm11`");
+    // A start refuses nothing.
+    hosts.kill(0);
+    let text = fs::read_to_string(&path).unwrap();
+    let _switch = Switch::start(testbed.lab(), &hosts.hosts[0], &heddle(), &text).unwrap();
     wait_for_status(&client, &["skipped", "second", "vm11", "not used by port `first`"]);
 }
