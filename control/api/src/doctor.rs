@@ -100,7 +100,7 @@ fn device_warnings(daemon: &Daemon) -> Vec<Check> {
     let underlay = daemon.underlay_override();
     let underlay =
         underlay.map(|found| Check::new("swarm", "data path").warn(found.problem, found.fix));
-    let loops = daemon.switch().loops().iter().map(|(port, other)| {
+    let loops = daemon.switch().lans.loops().iter().map(|(port, other)| {
         Check::new("loop", port).warn(
             format!("it forms a loop with `{other}`, so it is blocked"),
             "remove one of the two links, bond them, or run STP on the switch",

@@ -72,7 +72,7 @@ pub(crate) fn services(daemon: &Daemon) -> Vec<Check> {
                        LAN's switches flood unknown multicast";
             checks.push(Check::new("failover", name).warn(cause, fix));
         }
-        if let Some(error) = service.spec.route_table.and(daemon.switch().vip_route_error()) {
+        if let Some(error) = service.spec.route_table.and(daemon.switch().lans.vip_route_error()) {
             let fix = "allow heddle to create a TAP device";
             checks.push(
                 Check::new("service", name).fail(format!("cannot set its routes: {error}"), fix),
@@ -141,7 +141,7 @@ fn other_network_of<'m>(
 /// The ports whose LAN uses the host as its router, without `route_lan`.
 pub(crate) fn unrouted_lans(switch: &Switch) -> impl Iterator<Item = Check> {
     let model = switch.inventory.objects();
-    switch.recent_drops(pipelines::drops::LAN_NOT_ROUTED).filter_map(move |(id, packets)| {
+    switch.lans.recent_drops(pipelines::drops::LAN_NOT_ROUTED).filter_map(move |(id, packets)| {
         let name = switch.ports.port(id)?.name();
         let port = &model.endpoints.get(name).filter(|port| !port.spec.route_lan)?.spec;
         let keys = if port.lan { "`route_lan = true`" } else { "`lan` and `route_lan` to true" };

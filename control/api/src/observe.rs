@@ -57,7 +57,7 @@ impl Api {
         if !duration.is_zero() {
             switch.begin_observation(&selection.endpoints).map_err(ApiResponse::internal)?;
         }
-        let log = switch.connection_log();
+        let log = switch.access.connection_log();
         let recent = log
             .snapshot()
             .into_iter()
@@ -91,7 +91,9 @@ impl Api {
         let switch = daemon.switch_mut();
         switch.plane.sweep_flows();
         switch.read_connections();
-        Ok(ApiResponse::ok(switch.connection_log().summary(&endpoint_filter(query), max_age)))
+        Ok(ApiResponse::ok(
+            switch.access.connection_log().summary(&endpoint_filter(query), max_age),
+        ))
     }
 }
 
@@ -113,7 +115,7 @@ impl Stream {
 
     fn new_lines(&mut self) -> Vec<LogLine> {
         let daemon = self.daemon.borrow();
-        let log = daemon.switch().connection_log();
+        let log = daemon.switch().access.connection_log();
         let entries = log.entries_after(self.entry_count);
         let overwritten = log.entry_count() - self.entry_count - entries.len() as u64;
         let missed = overwritten + log.missed() - self.missed;

@@ -58,7 +58,7 @@ fn parent_with_mac<'s>(switch: &'s Switch, endpoint: &Endpoint) -> Option<&'s st
 /// host's routes, path MTU discovery is the normal case.
 pub(crate) fn oversized(switch: &Switch) -> impl Iterator<Item = Check> {
     let model = switch.inventory.objects();
-    switch.recent_drops(MTU_EXCEEDED).filter_map(move |(id, frames)| {
+    switch.lans.recent_drops(MTU_EXCEEDED).filter_map(move |(id, frames)| {
         let port = switch.ports.port(id)?;
         let limit = match port.owner() {
             PortOwner::Endpoint(endpoint) => {
@@ -85,7 +85,7 @@ pub(crate) fn unlisted(switch: &Switch) -> impl Iterator<Item = Check> {
         (UNLISTED_DESTINATION, "were for addresses that this host does not offer on the link"),
     ];
     causes.into_iter().flat_map(move |(reason, cause)| {
-        switch.recent_drops(reason).filter_map(move |(id, packets)| {
+        switch.lans.recent_drops(reason).filter_map(move |(id, packets)| {
             let peer = model.peers.values().find(|peer| peer.id == id)?;
             let advice = remedy(reason).trim_end_matches('.');
             let fix = format!("{advice}; `heddle capture {}` shows the addresses", peer.spec.name);
@@ -97,7 +97,7 @@ pub(crate) fn unlisted(switch: &Switch) -> impl Iterator<Item = Check> {
 
 /// The ports and tunnels that drop nearly all that they receive.
 fn drops(switch: &Switch) -> impl Iterator<Item = Check> {
-    switch.dropping_ports().filter_map(move |finding| check_drops(switch, finding))
+    switch.lans.dropping_ports().filter_map(move |finding| check_drops(switch, finding))
 }
 
 /// A warning for each part of flow offload that could not start.

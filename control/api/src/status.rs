@@ -192,13 +192,13 @@ impl Status {
         }
         for peer in daemon.switch().inventory.objects().peers.values() {
             self.problems.extend(address_problem(daemon, peer));
-            if let Some(fault) = daemon.switch().tunnel_fault(peer.id) {
+            if let Some(fault) = daemon.switch().tunnels.tunnel_fault(peer.id) {
                 let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
                 self.problems
                     .push(Check::new("tunnel", &peer.spec.name).fail(fault.to_string(), fix));
             }
         }
-        for problem in daemon.switch().link_problems() {
+        for problem in daemon.switch().problems() {
             let check = Check::new(problem.kind, problem.name);
             self.problems.push(check.fail(problem.problem, problem.fix));
         }
@@ -215,7 +215,7 @@ impl Status {
         checks.extend(port_checks::endpoints(daemon.switch()));
         checks.extend(lan_checks::address_conflicts(daemon.switch().inventory.objects()));
         checks.extend(lan_checks::services(daemon));
-        checks.extend(daemon.switch().unchecked_backends().into_iter().map(|(service, peer)| {
+        checks.extend(daemon.switch().services.unchecked_backends().into_iter().map(|(service, peer)| {
             let cause = format!(
                 "its backends on {peer} count as up, since that host reports no health check"
             );

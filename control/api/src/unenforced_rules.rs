@@ -18,7 +18,7 @@ pub(crate) struct UnenforcedRules {
 impl Api {
     pub(crate) fn set_unenforced_rules(&self, body: Value) -> Reply {
         let UnenforcedRules { gaps } = body::parse(body)?;
-        self.daemon.borrow_mut().switch_mut().set_unenforced_rules(gaps);
+        self.daemon.borrow_mut().switch_mut().access.set_unenforced_rules(gaps);
         Ok(ApiResponse::empty())
     }
 }

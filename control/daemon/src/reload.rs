@@ -44,8 +44,8 @@ pub(crate) fn notifying_systemd<T>(reload: impl FnOnce() -> T) -> T {
 /// Applies the keys of `[host]` that need no restart.
 pub(crate) fn apply_host_keys(switch: &mut Switch, host: &HostConfig) -> Result<(), SwitchError> {
     switch.host_network.last_drop_is_policy = host.last_drop_is_policy;
-    switch.set_probe_addresses(host.probe_addresses);
-    switch.set_keepalive_interval(host.keepalive.duration());
+    switch.lans.set_probe_addresses(host.probe_addresses);
+    switch.tunnels.set_keepalive_interval(host.keepalive.duration());
     switch.host_network.routes_swarm_subnets = host.route_swarm_subnets;
     switch.set_cluster_dns(host.cluster_dns)?;
     switch.set_reject_outgoing(host.reject_outgoing)?;
@@ -126,7 +126,7 @@ impl Daemon {
         grant_read_only_access(&AllowedClients::of_host(&host.viewers), &local.host().api);
         let result = apply_host_keys(&mut local.switch, &host);
         local.exit_on_error(result)?;
-        local.switch.set_key_exchange_port(key_exchange_port);
+        local.switch.tunnels.set_key_exchange_port(key_exchange_port);
         // A start leaves the host's routes and rules to its first plan.
         local.switch.route_swarm_subnets(host.route_swarm_subnets);
         cluster.on_objects_replaced(local);

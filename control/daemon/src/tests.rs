@@ -118,7 +118,7 @@ impl TestDaemon {
     /// Applies the result of a health check of a local endpoint.
     pub(crate) fn report_health(&mut self, service: &str, endpoint: &str, is_up: bool) {
         let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        self.daemon.switch().inject_result(
+        self.daemon.switch().services.inject_result(
             service,
             &BackendTarget::Endpoint(endpoint.to_owned()),
             result,

@@ -16,8 +16,6 @@ use crate::{Forward, NetworkDevice};
 pub struct HostSetup {
     /// The name of the shared link's TAP device. heddle's nftables table has the same name.
     pub device: String,
-    /// The host's MAC address on the shared link.
-    pub mac: MacAddr,
     /// heddle's MAC address on the shared link.
     pub heddle_mac: MacAddr,
     /// The link's addresses for each IP version in use.
@@ -153,7 +151,6 @@ impl HostSetup {
     /// Whether both need the same devices, addresses and routes.
     pub(crate) fn has_same_links(&self, other: &Self) -> bool {
         self.device == other.device
-            && self.mac == other.mac
             && self.transits == other.transits
             && self.subnets == other.subnets
             && self.bridged == other.bridged

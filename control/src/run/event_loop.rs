@@ -125,7 +125,7 @@ impl EventLoop {
         let mut housekeeping = timer(HOUSEKEEPING_INTERVAL);
         let igmp_reports = daemon.borrow().switch().plane.multicast_signal();
         let mut snooped_at = Instant::now();
-        let health_results = daemon.borrow().switch().health_signal();
+        let health_results = daemon.borrow().switch().services.health_signal();
         let probe_signal = daemon.borrow().switch().plane.reachability_signal();
         let guest_signal = daemon.borrow().switch().plane.guest_signal();
         let saturation_signal = daemon.borrow().switch().plane.saturation_signal();
@@ -140,7 +140,7 @@ impl EventLoop {
             }
             let pass_due = pacing.next_pass(&daemon.borrow()).map(Instant::from_std);
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
-            let prober = daemon.borrow().switch().prober().cloned();
+            let prober = daemon.borrow().switch().tunnels.prober().cloned();
             let probe_due = daemon.borrow().next_reachability_probe();
             let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
@@ -294,7 +294,7 @@ fn do_housekeeping(daemon: &mut Daemon, pacing: &mut Pacing) -> Result<(), Switc
     daemon.maintain_guests();
     daemon.maintain_cluster();
     daemon.report_node_info();
-    if daemon.switch().has_sent_to_peers() {
+    if daemon.switch().tunnels.has_sent_to_peers() {
         daemon.report_usage();
         daemon.record_busy_peers();
     }

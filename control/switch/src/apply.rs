@@ -66,7 +66,7 @@ impl Switch {
 
     /// What does not work, including other programs' changes that heddle must not or cannot undo.
     /// This queries the kernel.
-    pub fn link_problems(&self) -> Vec<Warning> {
+    pub fn problems(&self) -> Vec<Warning> {
         self.parts().iter().flat_map(|part| part.problems(self.view())).collect()
     }
 

@@ -179,7 +179,7 @@ pub(crate) const fn is_link_local(address: IpAddr) -> bool {
 }
 
 /// Before Linux 6.2, only a device that is down can be renamed.
-fn rename(netlink: &mut Netlink, index: u32, name: &str) -> Result<(), Error> {
+pub(crate) fn rename(netlink: &mut Netlink, index: u32, name: &str) -> Result<(), Error> {
     match netlink.rename(index, name) {
         Err(error) if error.errno() == Some(Errno::BUSY.raw_os_error()) => {
             netlink.set_down(index)?;

@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
+use model::objects::Model;
 use netdev::netlink::{self, Netlink};
-
-use crate::Switch;
 
 /// An address of the host on a port of kind `host`, on a parent, or on a parent's VLAN device.
 #[derive(Debug, Clone)]
@@ -17,17 +16,14 @@ pub struct HostAddress {
     pub port: String,
 }
 
-impl Switch {
-    /// Asks the kernel. The result is empty if the host is no member with such a device.
-    pub fn host_addresses(&self) -> Vec<HostAddress> {
-        let model = self.inventory.objects();
-        let parents = model.networks.values().filter(|network| network.spec.has_host_on_parent());
-        let parents = parents.filter_map(|it| model.uplinks.get(&it.spec.parent.as_ref()?.device));
-        let own_ports = model.members().filter(|endpoint| endpoint.spec.is_host());
-        let own_ports = own_ports.filter_map(|it| Some((it.spec.device.name()?, &*it.spec.name)));
-        let ports = Vec::from_iter(parents.map(|it| (&*it.device, &*it.name)).chain(own_ports));
-        if ports.is_empty() { Vec::new() } else { addresses_behind(&ports).unwrap_or_default() }
-    }
+/// Asks the kernel. The result is empty if the host is no member with such a device.
+pub(crate) fn read(model: &Model) -> Vec<HostAddress> {
+    let parents = model.networks.values().filter(|network| network.spec.has_host_on_parent());
+    let parents = parents.filter_map(|it| model.uplinks.get(&it.spec.parent.as_ref()?.device));
+    let own_ports = model.members().filter(|endpoint| endpoint.spec.is_host());
+    let own_ports = own_ports.filter_map(|it| Some((it.spec.device.name()?, &*it.spec.name)));
+    let ports = Vec::from_iter(parents.map(|it| (&*it.device, &*it.name)).chain(own_ports));
+    if ports.is_empty() { Vec::new() } else { addresses_behind(&ports).unwrap_or_default() }
 }
 
 /// `ports` has pairs of a device and its port.

@@ -29,7 +29,7 @@ use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
 use crate::part::{Context, Part, Pass, Phase, Step, Transition, View};
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
-use crate::{Switch, SwitchError, compile};
+use crate::{SwitchError, compile};
 pub use networks::may_have_backends;
 
 /// How often to check whether published ports that still have kernel connections can be redirected
@@ -43,15 +43,15 @@ pub struct HostNetwork {
     /// applied.
     pub settings: Outside,
     /// `host.route_swarm_subnets`. Once a plan is applied, change it with
-    /// [`Switch::route_swarm_subnets`].
+    /// [`crate::Switch::route_swarm_subnets`].
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`. A new value takes effect when the host's rules are applied next.
     pub last_drop_is_policy: bool,
     /// Whether the previous process's rules stay in place, if it left any: see
-    /// [`Switch::keep_host_rules`].
+    /// [`crate::Switch::keep_host_rules`].
     pub(crate) keeps_previous_rules: bool,
     pub(crate) host: Host,
-    floating: Vec<FloatingAddress>,
+    pub(crate) floating: Vec<FloatingAddress>,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
     next_xdp_port_check: Option<Instant>,
@@ -223,44 +223,6 @@ impl Part for HostNetwork {
     }
 }
 
-impl Switch {
-    /// Reapplies the host's rules and routes for egress and published ports.
-    pub fn reapply_host_rules(&mut self) {
-        self.host_network.keeps_previous_rules = false;
-        self.update_host(|host| host.apply());
-        self.host_network.reapply();
-    }
-
-    /// Leaves the previous process's rules in the host's kernel until
-    /// [`Switch::replace_host_rules`]. They have the published ports of other hosts' services, at
-    /// which the kernel would refuse connections if the rules were replaced before those services
-    /// are known.
-    pub fn keep_host_rules(&mut self) {
-        self.host_network.keeps_previous_rules = true;
-    }
-
-    /// Ends [`Switch::keep_host_rules`], if that is in effect.
-    pub fn replace_host_rules(&mut self) {
-        if std::mem::take(&mut self.host_network.keeps_previous_rules) {
-            self.update_host(|host| host.apply());
-        }
-    }
-
-    /// Applies a new value of `host.route_swarm_subnets`.
-    pub fn route_swarm_subnets(&mut self, is_enabled: bool) {
-        self.host_network.routes_swarm_subnets = is_enabled;
-        self.update_host(|host| {
-            host.update_proxy(host.model);
-            host.apply();
-        });
-    }
-
-    fn update_host<T>(&mut self, update: impl FnOnce(&mut HostUpdater<'_>) -> T) -> T {
-        let (parts, mut context) = self.split();
-        update(&mut parts.host.updater(&mut context))
-    }
-}
-
 /// Updates the host's kernel together with the reserved ports and the tables that depend on it.
 pub(crate) struct HostUpdater<'a> {
     host_network: &'a mut HostNetwork,
@@ -319,7 +281,7 @@ impl HostUpdater<'_> {
     }
 
     /// Applies the current model to the host's kernel.
-    fn apply(&mut self) {
+    pub(crate) fn apply(&mut self) {
         if self.host_network.keeps_previous_rules && self.is_shared_link_adopted() {
             return;
         }
@@ -340,6 +302,12 @@ impl HostUpdater<'_> {
         });
         self.host_network.devices = devices;
         self.host_network.apply(model, setup, has_devices);
+    }
+
+    /// Like [`Self::apply`], after a change of the ports that the proxy serves.
+    pub(crate) fn apply_with_proxy(&mut self) {
+        self.update_proxy(self.model);
+        self.apply();
     }
 
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.

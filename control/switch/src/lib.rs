@@ -18,6 +18,7 @@
 //! | other module | contents |
 //! |---|---|
 //! | [`underlay_link`] | the underlay's MTU and addresses, as an input of the plan |
+//! | `commands`, `queries` | the other methods of [`Switch`]. No part has any |
 //! | `lifecycle` | the readiness gate, a hot restart, and `heddle stop --detach` |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`adjacency`], [`sa`], [`nat_traversal`], `host_routes` | the compiler's input beside the model: next hops, ESP SAs, NAT mappings, the host's routes |
@@ -33,6 +34,7 @@
 pub mod access;
 pub mod adjacency;
 mod apply;
+mod commands;
 pub mod compile;
 pub mod connected_lans;
 pub mod cores;
@@ -49,6 +51,7 @@ mod lower_devices;
 pub mod nat_traversal;
 mod part;
 pub mod plane;
+mod queries;
 pub mod sa;
 mod services;
 mod shared_ports;
@@ -62,11 +65,11 @@ pub use cores::count_workers;
 pub use devices::isolation;
 pub use error::SwitchError;
 pub use host_addresses::HostAddress;
-pub use lans::{dropping, duplicates, init_state as init_lan_state, loops};
+pub use lans::{Lans, dropping, duplicates, init_state as init_lan_state, loops};
 pub use services::{
-    AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, recount_backends,
+    AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, Services, recount_backends,
 };
-pub use tunnels::keepalive;
+pub use tunnels::{Tunnels, keepalive};
 
 use std::path::Path;
 use std::sync::Arc;
@@ -84,13 +87,10 @@ use adjacency::PeerPaths;
 use devices::Devices;
 use host_network::HostNetwork;
 use isolation::Exposure;
-use lans::Lans;
 use part::{Context, Part, View};
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
-use services::Services;
 use spoofing::Spoofing;
-use tunnels::Tunnels;
 use underlay_link::look_at;
 
 /// The control thread's state of the running switch.
@@ -108,11 +108,15 @@ pub struct Switch {
     pub host_network: HostNetwork,
     /// Endpoints whose packets anti-spoofing drops.
     pub spoofing: Spoofing,
-    access: AccessControl,
+    /// Access control and the connection log.
+    pub access: AccessControl,
+    /// What is behind the ports.
+    pub lans: Lans,
+    /// The paths to the peers.
+    pub tunnels: Tunnels,
+    /// The health of backends.
+    pub services: Services,
     devices: Devices,
-    lans: Lans,
-    tunnels: Tunnels,
-    services: Services,
     paths: PeerPaths,
     process: Process,
 }

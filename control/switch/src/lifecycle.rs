@@ -4,7 +4,9 @@
 //! Behind the gate, a process that lacks state holds or drops a packet, but never rejects it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
+use config::service::BackendTarget;
 use config::{Configuration, OUTSIDE};
 use dataplane::ids::PortId;
 use model::device_location::DeviceLocation;
@@ -12,6 +14,7 @@ use netdev::netlink::Netlink;
 
 use crate::nat_traversal::NegotiatedPath;
 use crate::plane::{HOST_NETNS, SavedCounters, remove_forgotten, saved_counters};
+use crate::services::StoredHealth;
 use crate::{Switch, SwitchError, compile};
 
 impl Switch {
@@ -65,6 +68,63 @@ impl Switch {
             if is_selected(network.vni.map(|vni| vni.to_u32())) {
                 self.plane.recover_service_connections(&self.ports, network.id);
             }
+        }
+    }
+
+    /// Restores what an earlier process has observed. Call it before the first plan. Only a hot
+    /// restart keeps the VIPs that were held.
+    pub fn restore_lan_state(&mut self, state_dir: &Path) {
+        let (parts, context) = self.split();
+        let state = parts.lans.restore(state_dir, &context);
+        if let Some(plan) = self.inventory.observe_lans(state) {
+            self.inventory = plan.next;
+        }
+        self.inventory.set_inherited_health(self.services.inherited_health());
+    }
+
+    /// Loads what an earlier process knew about the health of backends, or takes `failing` from it
+    /// in a hot restart. That applies from [`Switch::restore_lan_state`] until
+    /// [`Switch::restore_failing_backends`].
+    pub fn inherit_health(&mut self, state_dir: &Path, failing: &BTreeSet<(String, String)>) {
+        let failing = self.plane.is_taking_over().then(|| failing.clone());
+        self.services.stored = StoredHealth::load(state_dir, failing);
+    }
+
+    /// Takes the backends that were failing before a hot restart out of service, until a health
+    /// check succeeds.
+    pub fn restore_failing_backends(
+        &mut self,
+        failing: &BTreeSet<(String, String)>,
+    ) -> Result<(), SwitchError> {
+        self.services.stored.inherited = None;
+        self.inventory.set_inherited_health(None);
+        let services = failing.iter().map(|(service, _)| service.clone()).collect();
+        let is_failing = |service: &str, backend: &BackendTarget| {
+            failing.contains(&(service.to_owned(), backend.to_string())).then_some(true)
+        };
+        let plan = self.inventory.plan_health(&services, is_failing);
+        self.apply_plan_if_any(plan)
+    }
+
+    /// Reapplies the host's rules and routes for egress and published ports.
+    pub fn reapply_host_rules(&mut self) {
+        self.host_network.keeps_previous_rules = false;
+        self.update_host(|host| host.apply());
+        self.host_network.reapply();
+    }
+
+    /// Leaves the previous process's rules in the host's kernel until
+    /// [`Switch::replace_host_rules`]. They have the published ports of other hosts' services, at
+    /// which the kernel would refuse connections if the rules were replaced before those services
+    /// are known.
+    pub fn keep_host_rules(&mut self) {
+        self.host_network.keeps_previous_rules = true;
+    }
+
+    /// Ends [`Switch::keep_host_rules`], if that is in effect.
+    pub fn replace_host_rules(&mut self) {
+        if std::mem::take(&mut self.host_network.keeps_previous_rules) {
+            self.update_host(|host| host.apply());
         }
     }
 

@@ -258,6 +258,17 @@ fn a_kernel_peer_resolves_its_neighbors_while_heddle_is_down() {
 }
 
 #[test]
+fn vxlan_device_is_restored_after_each_change() {
+    let testbed = start(plan(V4, HostKind::Kernel));
+    let mut stream = open_offloaded(&testbed, V4);
+    let own_netns = Netns::open(testbed.host(0).own_netns()).unwrap();
+    for change in ["tc qdisc delete dev vxlan-4789 clsact", "ip link set vxlan-4789 down"] {
+        own_netns.exec(change);
+        stream = testbed.on(0).wait_until_offloaded(stream);
+    }
+}
+
+#[test]
 fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggled() {
     let veth_plan = plan(V4, HostKind::Kernel);
     let mut testbed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });

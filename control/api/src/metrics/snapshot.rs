@@ -138,7 +138,7 @@ impl Collector {
         snapshot.read_objects(daemon);
         snapshot.read_dataplane(switch);
         snapshot.read_connection_log(switch);
-        for gap in switch.unenforced_rules() {
+        for gap in switch.access.unenforced_rules() {
             *snapshot.unenforced_rules.entry(gap.container.clone()).or_default() += 1;
         }
         snapshot.cluster = cluster::View::of(daemon);
@@ -205,7 +205,7 @@ impl MetricsSnapshot {
     }
 
     fn read_connection_log(&mut self, switch: &Switch) {
-        let log = switch.connection_log();
+        let log = switch.access.connection_log();
         self.missed_connections = log.missed();
         for (network, counts) in log.counts().iter().take(MAX_OBJECTS_PER_KIND) {
             for (&(is_outgoing, verdict), count) in counts {
@@ -223,8 +223,8 @@ impl MetricsSnapshot {
         self.workers = workers::View::of(switch).map(|view| view.workers).unwrap_or_default();
         self.mac_learning = counters::sum_learning(plane.learning());
         self.learned_macs = plane.fdb().len();
-        self.duplicate_macs = switch.duplicates().rows().count();
-        self.multicast_listeners = switch.snooper().rows().count();
+        self.duplicate_macs = switch.lans.duplicates().rows().count();
+        self.multicast_listeners = switch.lans.snooper().rows().count();
         self.balancing = counters::sum_balancing(plane.balancing());
         self.connections_limit = plane.connections().capacity();
         self.acl_flows_limit = plane.flows().capacity();

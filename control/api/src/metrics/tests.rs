@@ -158,7 +158,7 @@ fn a_container_with_unenforced_rules_has_a_series() {
     let mut fixture = TestDaemon::new(crate::tests::CONFIG);
     let gaps =
         ["a", "b"].map(|problem| json!({ "container": "db", "problem": problem, "fix": "" }));
-    fixture.daemon.switch_mut().set_unenforced_rules(from_json(json!(gaps)));
+    fixture.daemon.switch_mut().access.set_unenforced_rules(from_json(json!(gaps)));
     let page = families::render_page(&Collector::new().collect(&fixture.daemon).0);
     assert!(page.contains("heddle_unenforced_rules{container=\"db\"} 2"), "{page}");
 }

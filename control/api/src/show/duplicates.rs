@@ -59,7 +59,7 @@ impl View {
     pub fn of(switch: &Switch) -> Self {
         let now = switch.plane.now().tick();
         let mut duplicates: Vec<_> =
-            switch.duplicates().rows().map(|row| Duplicate::from_row(row, now)).collect();
+            switch.lans.duplicates().rows().map(|row| Duplicate::from_row(row, now)).collect();
         duplicates.sort();
         let missed = switch.plane.duplicates().map(|events| events.missed()).sum();
         Self { duplicates, missed }

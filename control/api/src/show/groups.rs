@@ -58,7 +58,7 @@ impl View {
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.objects().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.objects().ports().collect();
-        let rows = || switch.snooper().rows();
+        let rows = || switch.lans.snooper().rows();
         let now = Duration::from(switch.plane.now());
         let to_listener = |row: Row| Listener {
             network: networks.get(&row.segment).cloned().unwrap_or_default(),

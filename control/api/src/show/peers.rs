@@ -68,7 +68,9 @@ impl View {
                 endpoints: remote_count(peer),
                 reason: (row.reason)
                     .or_else(|| blocked_tunnels(model.peer_avoidance(&row.name)?))
-                    .or_else(|| Some(format!("the tunnel {}", switch.tunnel_fault(peer.id)?))),
+                    .or_else(|| {
+                        Some(format!("the tunnel {}", switch.tunnels.tunnel_fault(peer.id)?))
+                    }),
                 ..row
             }
         };
@@ -138,7 +140,7 @@ pub(crate) fn peer_status(switch: &Switch, peer: &ModelPeer) -> Peer {
         name: peer.spec.name.clone(),
         address: or_dash(switch.peer_paths().address(peer)),
         mtu: switch.plane.tables().port(peer.id).mtu.bytes(),
-        path: switch.prober().and_then(|prober| prober.status(peer.id)),
+        path: switch.tunnels.prober().and_then(|prober| prober.status(peer.id)),
         next_hops: route.and_then(|route| Some(route.as_ref().ok()?.len())),
         reason,
         rx_packets: sum(counters, |c| c.rx_packets.read()),

@@ -196,7 +196,9 @@ fn describe_vhost_user(status: &VhostUserStatus) -> String {
 
 /// Why an open port does not forward everything.
 fn problem_of(switch: &Switch, port: &switch::plane::Port) -> Option<String> {
-    if let Some((_, other)) = switch.loops().iter().find(|(blocked, _)| *blocked == port.name()) {
+    if let Some((_, other)) =
+        switch.lans.loops().iter().find(|(blocked, _)| *blocked == port.name())
+    {
         return Some(format!("blocked: it forms a loop with {other}"));
     }
     let Some(guest) = switch.inventory.objects().guest(port.name()) else {

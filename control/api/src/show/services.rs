@@ -138,7 +138,10 @@ fn checked_ports(switch: &Switch, service: &Service) -> Vec<CheckedPort> {
     let ports = BTreeSet::from_iter(service.ports.iter().map(|listener| listener.port));
     let pairs = ports.into_iter().flat_map(|port| backends().map(move |backend| (port, backend)));
     let to_row = |(port, (backend, status)): (u16, (&service::Backend, &BackendStatus))| {
-        let checked_port = switch.health_at(service, &backend.target, *status, Some(port))?.1?;
+        let checked_port = switch
+            .services
+            .health_at(switch.inventory.objects(), service, &backend.target, *status, Some(port))?
+            .1?;
         let (service, backend) = (spec.name.clone(), backend.target.to_string());
         Some(CheckedPort { service, backend, port, checked_port })
     };
@@ -473,7 +476,14 @@ fn backend_rows(
             state: state.to_owned(),
             draining_for: drain_time.map(|time| time.as_secs()),
             health: switch
-                .health_at(service, &backend.target, status, Some(port.port))
+                .services
+                .health_at(
+                    switch.inventory.objects(),
+                    service,
+                    &backend.target,
+                    status,
+                    Some(port.port),
+                )
                 .map(|it| it.0),
             connections: 0,
         })

@@ -70,7 +70,7 @@ impl TunnelMonitor {
     pub(super) fn tick(&mut self, switch: &Switch, view: &View, hosts: &RemoteHosts, now: Instant) {
         if std::mem::take(&mut self.is_outdated) {
             self.set_paths(monitored_paths(switch.inventory.objects(), view, hosts));
-        } else if !self.is_probing && !switch.has_sent_to_peers() {
+        } else if !self.is_probing && !switch.tunnels.has_sent_to_peers() {
             return;
         }
         self.is_probing = false;

@@ -49,7 +49,7 @@ impl LocalState {
             let counters = self.switch.plane.tunnel_counters(peer.id);
             *names.entry(name.clone()).or_default() += counters
                 .map_or(0, |counters| sum(counters, |worker| worker.rx_packets.read()))
-                + self.switch.quiet_seconds(peer.id);
+                + self.switch.tunnels.quiet_seconds(peer.id);
         }
         names
     }

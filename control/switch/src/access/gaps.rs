@@ -8,9 +8,10 @@ use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 use serde::{Deserialize, Serialize};
 
+use super::AccessControl;
 use super::mistakes::{Mistake, RuleList, unroutable_rule, untrusted_name_server};
-use crate::Switch;
 use crate::compile::policy::zones::Zones;
+use crate::part::View;
 use crate::plane::netns_path;
 
 /// A reason why a container's rules do not hold for all of its traffic.
@@ -26,25 +27,23 @@ pub struct Gap {
     pub fix: String,
 }
 
-impl Switch {
+impl AccessControl {
     /// The rules that a container engine shows, and that have not reached heddle.
     pub fn unenforced_rules(&self) -> &[Gap] {
-        &self.access.unenforced_rules
+        &self.unenforced_rules
     }
 
     /// Replaces the [unenforced rules](Self::unenforced_rules), and logs the new ones.
     pub fn set_unenforced_rules(&mut self, gaps: Vec<Gap>) {
-        let known = BTreeSet::from_iter(&self.access.unenforced_rules);
+        let known = BTreeSet::from_iter(&self.unenforced_rules);
         for Gap { container, problem, fix } in gaps.iter().filter(|gap| !known.contains(gap)) {
             tracing::warn!(container, "{problem}; {fix}");
         }
-        self.access.unenforced_rules = gaps;
+        self.unenforced_rules = gaps;
     }
 
-    /// The gaps of all containers with rules. It lists the devices in each one's namespace.
-    pub fn confinement_gaps(&self) -> Vec<Gap> {
-        let model = self.inventory.objects();
-        let mut gaps = self.rule_mistakes();
+    pub(crate) fn gaps(&self, view @ View { model, plane, instance, .. }: View<'_>) -> Vec<Gap> {
+        let mut gaps = self.rule_mistakes(view);
         gaps.extend(self.unenforced_rules().iter().cloned());
         let mut visited = HashSet::new();
         for endpoint in model.members() {
@@ -67,7 +66,7 @@ impl Switch {
                     "remove `acl_audit` to enforce them",
                 );
             }
-            if let Some(error) = self.confinement_error(&endpoint.spec.name) {
+            if let Some(error) = self.confinement_error(&endpoint.spec.name, plane) {
                 add(error, "restart the container");
             }
             if policy.selects_containers() && !member.is_identified() {
@@ -105,7 +104,7 @@ impl Switch {
                         "give it an `acl` there too",
                     );
                 }
-                for name in foreign_networks(model, self.instance(), endpoint) {
+                for name in foreign_networks(model, instance, endpoint) {
                     add(
                         format!("it is unconfined in {name}, which is not heddle's"),
                         "disconnect it, or use heddle's driver there",
@@ -117,9 +116,8 @@ impl Switch {
     }
 
     /// The mistakes in the rules of all endpoints, and of their networks.
-    fn rule_mistakes(&self) -> BTreeSet<Gap> {
-        let model = self.inventory.objects();
-        let zones = &Zones::new(model, &self.paths.host_addresses);
+    fn rule_mistakes(&self, View { model, paths, .. }: View<'_>) -> BTreeSet<Gap> {
+        let zones = &Zones::new(model, &paths.host_addresses);
         let mut gaps = BTreeSet::new();
         let mut add = |owner: &str, mistakes: Vec<Mistake>| {
             for Mistake { problem, fix } in mistakes {
@@ -145,7 +143,7 @@ impl Switch {
             if let Some(description) = model.container(&endpoint.spec.name) {
                 add(container, Vec::from_iter(untrusted_name_server(policy, &description.dns)));
             }
-            if self.access.swarm_devices.has_no_route(model, endpoint) {
+            if self.swarm_devices.has_no_route(model, endpoint) {
                 add(container, Vec::from_iter(unroutable_rule(policy)));
             }
         }

@@ -23,11 +23,11 @@ use pipelines::tables::policy::Binding;
 use protocols::dns::ResolvConf;
 use protocols::dns::access::Treatment;
 
+use crate::SwitchError;
 use crate::adjacency::PeerPaths;
 use crate::compile::policy;
 use crate::part::{Context, Part, Pass, Phase, Step, Transition, View};
 use crate::plane::Plane;
-use crate::{Switch, SwitchError};
 use log::{ConnectionLog, EndpointFilter};
 use swarm_devices::SwarmDevices;
 
@@ -38,16 +38,17 @@ pub fn is_public(address: IpAddr) -> bool {
     policy::zones::public().contains(address.into())
 }
 
+/// Access control, DNS and the connection log.
 #[derive(Default)]
-pub(crate) struct AccessControl {
-    log: ConnectionLog,
+pub struct AccessControl {
+    pub(crate) log: ConnectionLog,
     /// The filters of the running observations, each with their number.
     observations: BTreeMap<EndpointFilter, usize>,
     swarm_devices: SwarmDevices,
     /// The rules that a container engine shows, and that have not reached heddle.
     unenforced_rules: Vec<Gap>,
-    has_cluster_dns: bool,
-    rejects_outgoing: bool,
+    pub(crate) has_cluster_dns: bool,
+    pub(crate) rejects_outgoing: bool,
     has_started: bool,
     /// False if the host's addresses may have changed since they were read.
     are_addresses_current: bool,
@@ -63,53 +64,25 @@ struct Prepared {
     affects_engine: bool,
 }
 
-impl Switch {
+impl AccessControl {
     /// The recent connections of the endpoints that have rules or are observed.
     pub const fn connection_log(&self) -> &ConnectionLog {
-        &self.access.log
+        &self.log
     }
 
-    /// Brings the [log](Self::connection_log) up to date, except for the bytes of offloaded flows
-    /// since their last sweep.
-    pub fn read_connections(&mut self) {
-        self.access.log.read(&self.plane, self.inventory.objects(), &self.paths, None);
+    pub(crate) fn begin_observation(&mut self, filter: &EndpointFilter) {
+        *self.observations.entry(filter.clone()).or_default() += 1;
     }
 
-    /// Logs the connections of the endpoints that `filter` selects, now or later, even if they have
-    /// no rules.
-    pub fn begin_observation(&mut self, filter: &EndpointFilter) -> Result<(), SwitchError> {
-        *self.access.observations.entry(filter.clone()).or_default() += 1;
-        self.refresh_access()
-    }
-
-    /// Ends one [observation](Self::begin_observation).
-    pub fn end_observation(&mut self, filter: &EndpointFilter) -> Result<(), SwitchError> {
-        if let Some(count) = self.access.observations.remove(filter).filter(|count| *count > 1) {
-            self.access.observations.insert(filter.clone(), count - 1);
+    pub(crate) fn end_observation(&mut self, filter: &EndpointFilter) {
+        if let Some(count) = self.observations.remove(filter).filter(|count| *count > 1) {
+            self.observations.insert(filter.clone(), count - 1);
         }
-        self.plane.sweep_flows();
-        self.refresh_access()?;
-        self.read_connections();
-        Ok(())
-    }
-
-    /// Applies `host.cluster_dns`.
-    pub fn set_cluster_dns(&mut self, is_enabled: bool) -> Result<(), SwitchError> {
-        let has_changed =
-            std::mem::replace(&mut self.access.has_cluster_dns, is_enabled) != is_enabled;
-        if has_changed && self.process.has_applied_plan { self.refresh_access() } else { Ok(()) }
-    }
-
-    /// Applies `host.reject_outgoing`.
-    pub fn set_reject_outgoing(&mut self, is_enabled: bool) -> Result<(), SwitchError> {
-        let has_changed =
-            std::mem::replace(&mut self.access.rejects_outgoing, is_enabled) != is_enabled;
-        if has_changed && self.process.has_applied_plan { self.refresh_access() } else { Ok(()) }
     }
 
     /// Why an endpoint's container cannot be confined as its policy asks.
-    pub fn confinement_error(&self, endpoint: &str) -> Option<String> {
-        self.dns_error(endpoint).or_else(|| self.device_error(endpoint))
+    fn confinement_error(&self, endpoint: &str, plane: &Plane) -> Option<String> {
+        dns_error(endpoint, plane).or_else(|| self.device_error(endpoint))
     }
 
     /// Like [`Self::confinement_error`], for a container that is about to start.
@@ -117,105 +90,31 @@ impl Switch {
     /// Docker Engine before version 28 creates the namespace later. Until heddle has found that,
     /// the rules apply to the engine's queries, except to those for a server on the host's loopback
     /// device. That refuses only a container with a domain rule or a DNS filter.
-    pub fn start_error(&self, endpoint: &str) -> Option<String> {
+    pub(crate) fn start_error(
+        &self,
+        endpoint: &str,
+        View { model, plane, .. }: View<'_>,
+    ) -> Option<String> {
         let has_only_remote_servers = || {
             ResolvConf::read(ResolvConf::PATH)
                 .is_ok_and(|conf| conf.servers.iter().all(|server| !server.ip().is_loopback()))
         };
-        let model = self.inventory.objects();
         let names_domains = |found: &Arc<Endpoint>| model.effective_policy(found).enforces_dns();
         let is_temporary = || {
-            self.plane.dns_server().access().lock().awaits_namespace(endpoint)
+            plane.dns_server().access().lock().awaits_namespace(endpoint)
                 && (!model.endpoints.get(endpoint).is_some_and(names_domains)
                     || has_only_remote_servers())
         };
-        self.dns_error(endpoint).filter(|_| !is_temporary()).or_else(|| self.device_error(endpoint))
-    }
-
-    fn dns_error(&self, endpoint: &str) -> Option<String> {
-        let error = self.plane.dns_server().access().lock().interception_error(endpoint)?;
-        Some(format!("heddle cannot filter its DNS queries: {error}"))
+        dns_error(endpoint, plane)
+            .filter(|_| !is_temporary())
+            .or_else(|| self.device_error(endpoint))
     }
 
     fn device_error(&self, endpoint: &str) -> Option<String> {
-        let error = self.access.swarm_devices.error(endpoint)?;
+        let error = self.swarm_devices.error(endpoint)?;
         Some(format!("heddle cannot close its devices in the swarm's networks: {error}"))
     }
 
-    fn refresh_access(&mut self) -> Result<(), SwitchError> {
-        let (parts, mut context) = self.split();
-        parts.access.refresh(&mut context)?;
-        self.process.change_signal.notify_one();
-        Ok(())
-    }
-}
-
-impl Part for AccessControl {
-    fn follow(
-        &mut self,
-        phase: Phase,
-        plan: &mut Transition,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        let Transition { changes, removals, additions, next, is_first, .. } = &*plan;
-        match phase {
-            Phase::Prepare => {
-                self.prepare(changes, next, context);
-                if *is_first {
-                    // Queries are waiting already, and the DNS thread can open its listeners while
-                    // this thread opens the devices.
-                    context.plane.dns_server().update(changes.clone(), next);
-                }
-            }
-            Phase::Remove => forget_removed_endpoints(removals, next, context.plane),
-            // A name resolves only once its endpoint is reachable.
-            Phase::Release => {
-                if !is_first {
-                    context.plane.dns_server().update(changes.clone(), next);
-                } else if !context.plane.is_gate_closed() {
-                    context.plane.dns_server().wait_for_listeners();
-                }
-                self.finish(additions, context);
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn reconcile(
-        &mut self,
-        step: Step,
-        pass: &mut Pass,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        match step {
-            Step::Repair => {}
-            Step::Settle => {
-                self.log.read(context.plane, context.model(), context.paths, None);
-                self.are_addresses_current &= pass.events.links.is_empty();
-                if self.read_host_addresses(context.paths)
-                    && context.model().extended_endpoints().next().is_some()
-                {
-                    publish_policies(context)?;
-                }
-            }
-            Step::Maintain => {
-                let mut dns = context.plane.dns_server().access().lock();
-                if !std::mem::replace(&mut self.has_started, true) {
-                    dns.complete_start();
-                }
-                dns.maintain();
-            }
-        }
-        Ok(())
-    }
-
-    fn deadline(&self, next_poll: Instant, _: View<'_>) -> Option<Instant> {
-        self.log.is_busy().then_some(next_poll)
-    }
-}
-
-impl AccessControl {
     /// Applies `changes` to all that has to precede the tables of `next`.
     fn prepare(&mut self, changes: &[Change], next: &Model, context: &mut Context<'_>) {
         self.log.read(context.plane, context.model(), context.paths, Some(next));
@@ -248,7 +147,7 @@ impl AccessControl {
         }
     }
 
-    fn refresh(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
+    pub(crate) fn refresh(&mut self, context: &mut Context<'_>) -> Result<(), SwitchError> {
         let model = context.model();
         self.log.read(context.plane, model, context.paths, None);
         self.prepare_endpoints(model.members().collect(), model, context);
@@ -331,6 +230,71 @@ impl AccessControl {
     }
 }
 
+impl Part for AccessControl {
+    fn follow(
+        &mut self,
+        phase: Phase,
+        plan: &mut Transition,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        let Transition { changes, removals, additions, next, is_first, .. } = &*plan;
+        match phase {
+            Phase::Prepare => {
+                self.prepare(changes, next, context);
+                if *is_first {
+                    // Queries are waiting already, and the DNS thread can open its listeners while
+                    // this thread opens the devices.
+                    context.plane.dns_server().update(changes.clone(), next);
+                }
+            }
+            Phase::Remove => forget_removed_endpoints(removals, next, context.plane),
+            // A name resolves only once its endpoint is reachable.
+            Phase::Release => {
+                if !is_first {
+                    context.plane.dns_server().update(changes.clone(), next);
+                } else if !context.plane.is_gate_closed() {
+                    context.plane.dns_server().wait_for_listeners();
+                }
+                self.finish(additions, context);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        match step {
+            Step::Repair => {}
+            Step::Settle => {
+                self.log.read(context.plane, context.model(), context.paths, None);
+                self.are_addresses_current &= pass.events.links.is_empty();
+                if self.read_host_addresses(context.paths)
+                    && context.model().extended_endpoints().next().is_some()
+                {
+                    publish_policies(context)?;
+                }
+            }
+            Step::Maintain => {
+                let mut dns = context.plane.dns_server().access().lock();
+                if !std::mem::replace(&mut self.has_started, true) {
+                    dns.complete_start();
+                }
+                dns.maintain();
+            }
+        }
+        Ok(())
+    }
+
+    fn deadline(&self, next_poll: Instant, _: View<'_>) -> Option<Instant> {
+        self.log.is_busy().then_some(next_poll)
+    }
+}
+
 /// The unchanged endpoints with rules whose containers have gained, lost or changed another one,
 /// which may be their [way out](way_out).
 fn other_endpoints_with_rules<'m>(
@@ -368,4 +332,9 @@ fn publish_policies(context: &mut Context<'_>) -> Result<(), SwitchError> {
     let mut tables = (*context.plane.tables()).clone();
     policy::put_all(&mut tables, context.model(), context.paths);
     Ok(context.plane.publish(tables)?)
+}
+
+fn dns_error(endpoint: &str, plane: &Plane) -> Option<String> {
+    let error = plane.dns_server().access().lock().interception_error(endpoint)?;
+    Some(format!("heddle cannot filter its DNS queries: {error}"))
 }

@@ -152,6 +152,12 @@ impl Devices {
     /// The kernel's filters and routes precede the ports, so that a port's first frame meets them.
     fn add(&mut self, plan: &Transition, context: &mut Context<'_>) -> Result<(), SwitchError> {
         let Transition { changes, additions, next, .. } = plan;
+        if plan.is_first
+            && !context.plane.is_taking_over()
+            && let Err(error) = ports::restore_names(context.instance, next)
+        {
+            tracing::warn!(%error, "cannot restore the names of devices");
+        }
         self.isolation.follow(changes, next);
         self.update_isolation(context);
         if affects_ports(changes) || changes.is_empty() {

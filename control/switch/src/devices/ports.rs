@@ -1,15 +1,18 @@
 //! Opens, changes and closes the ports of a plan's objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use base::systemd::feed_watchdog;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::objects::{Change, Endpoint, Model};
+use netdev::netlink::{self, Netlink};
 
+use crate::drift::{Drift, rename};
 use crate::host_network::publishes_locally;
 use crate::part::Context;
-use crate::plane::{Plane, Ports, share_frames};
+use crate::plane::{HOST_NETNS, Plane, Ports, created_name, locate_device, share_frames};
 
 /// Closes the ports of removed objects, to which the tables no longer refer.
 pub(super) fn remove(
@@ -51,6 +54,27 @@ pub(super) fn add(
     }
     context.ports.finish_batch(context.plane)?;
     update_shared_devices(context.ports, context.plane, context.instance, additions, next)
+}
+
+/// Gives the devices in the host's namespace their names back, if they were renamed while heddle was
+/// down. The ports find them by name, and would otherwise create second ones.
+pub(super) fn restore_names(instance: &str, model: &Model) -> Result<(), netlink::Error> {
+    let mut netlink = Netlink::open()?;
+    for link in netlink.links()? {
+        let endpoint = created_name(&link, instance).and_then(|name| model.endpoints.get(name));
+        if let Some(device) = endpoint.and_then(|it| locate_device(instance, model, it))
+            && device.netns == Path::new(HOST_NETNS)
+            && device.name != link.name
+        {
+            rename(&mut netlink, link.index, &device.name)?;
+            tracing::warn!(
+                device = device.name,
+                "restored a device that {}",
+                Drift::Name(link.name)
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Lets the added ports pass packets, once the tables have them.

@@ -4,24 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use config::service::{FloatingPorts, Listener};
-use hostnet::{FloatingAddress, Forward, HostSetup};
+use hostnet::{Forward, HostSetup};
 use model::objects::Service;
 
 use super::HostNetwork;
-use crate::Switch;
-
-impl Switch {
-    /// Sets the floating addresses on this host's LANs that the cluster has taken.
-    pub fn set_floating_addresses(&mut self, addresses: Vec<FloatingAddress>) {
-        if self.host_network.floating != addresses {
-            self.host_network.floating = addresses;
-            self.update_host(|host| {
-                host.update_proxy(host.model);
-                host.apply();
-            });
-        }
-    }
-}
 
 impl HostNetwork {
     /// Removes the ports of other addresses, and leads those that DNAT cannot serve to the proxy.

@@ -55,7 +55,6 @@ pub(super) fn from_model(
     let mut setup = HostSetup {
         device: name.clone(),
         prefix: settings.device_prefix(),
-        mac: port.mac,
         heddle_mac: link.gateway_mac,
         transits: port.addresses.iter().filter_map(to_transit).collect(),
         subnets,

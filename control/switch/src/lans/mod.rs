@@ -2,7 +2,7 @@
 //! addresses, multicast groups, and the addresses and next hops of services on a LAN.
 
 mod addresses;
-mod cards;
+pub(crate) mod cards;
 pub mod dropping;
 pub mod duplicates;
 mod link_states;
@@ -11,23 +11,18 @@ mod multicast;
 mod services;
 mod vip_routes;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
-use dataplane::wire::protocol::TCP;
-use model::Handover;
-use model::objects::Network;
-use pipelines::packet::address::Address;
-use pipelines::tables::Features;
-use pipelines::tables::conntrack::Phase as TcpPhase;
+use model::LanState;
 use protocols::guest::notice::Notice;
-use protocols::snooping::{Outgoing, Snooper};
+use protocols::snooping::Snooper;
 
+use crate::SwitchError;
 use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
-use crate::{Switch, SwitchError};
+use crate::plane::Plane;
 pub use addresses::init_state;
 use dropping::Dropping;
 use duplicates::Duplicates;
@@ -35,135 +30,66 @@ use loops::Loops;
 use services::LanServices;
 use vip_routes::VipRoutes;
 
-pub(crate) struct Lans {
-    services: LanServices,
-    vip_routes: VipRoutes,
+/// What is behind the ports.
+pub struct Lans {
+    pub(crate) services: LanServices,
+    pub(crate) vip_routes: VipRoutes,
     snooper: Snooper,
     duplicates: Duplicates,
     loops: Loops,
     pub(crate) dropping: Dropping,
 }
 
-impl Switch {
-    /// Restores what an earlier process has observed. Call it before the first plan. Only a hot
-    /// restart keeps the VIPs that were held.
-    pub fn restore_lan_state(&mut self, state_dir: &Path) {
-        let state = self.lans.services.restore(state_dir, self.plane.is_taking_over());
-        if let Some(plan) = self.inventory.observe_lans(state) {
-            self.inventory = plan.next;
+impl Lans {
+    /// What an earlier process has observed. Only a hot restart keeps the VIPs that were held.
+    pub(crate) fn restore(&mut self, state_dir: &Path, context: &Context<'_>) -> LanState {
+        let is_hot_restart = context.plane.is_taking_over();
+        if is_hot_restart {
+            self.vip_routes = VipRoutes::inherit(context.instance);
         }
-        self.inventory.set_inherited_health(self.services.inherited_health());
-        if self.plane.is_taking_over() {
-            self.lans.vip_routes = VipRoutes::inherit(self.instance());
-        }
+        self.services.restore(state_dir, is_hot_restart)
     }
 
-    /// Sets `host.probe_addresses`, which applies from the next [`Switch::maintain_lans`].
+    /// Sets `host.probe_addresses`, which applies from the next [`Switch::maintain_lans`](crate::Switch::maintain_lans).
     pub const fn set_probe_addresses(&mut self, is_on: bool) {
-        self.lans.services.skips_probes = !is_on;
+        self.services.skips_probes = !is_on;
     }
 
-    /// Sets the services with failover whose VIPs this host holds, and sends the probes,
-    /// solicitations and announcements that are due. Call it whenever [`Switch::reconcile_devices`]
-    /// is called.
-    pub fn maintain_lans(
+    pub(crate) fn receive_loop_probe(
         &mut self,
-        held_services: BTreeSet<String>,
-        handovers: BTreeMap<String, Handover>,
+        from: PortId,
+        probe: &Notice,
+        context: &mut Context<'_>,
     ) -> Result<(), SwitchError> {
-        let now = Instant::now();
-        self.forget_ended_connections(&held_services);
-        let (parts, context) = self.split();
-        let (mut state, probes) = parts.lans.services.observe(held_services, now, &context);
-        state.handovers = handovers;
-        let plan = self.inventory.observe_lans(state);
-        let old_state = plan.is_some().then(|| self.inventory.objects().lan_state().clone());
-        self.apply_plan_if_any(plan)?;
-        let (parts, context) = self.split();
-        parts.lans.services.send_frames(probes, now, &context);
-        self.set_silent_hops(self.lans.services.silent_hops())?;
-        self.update_vip_routes(now);
-        // Last, so that a slow disk does not delay a takeover.
-        if let Some(old_state) = old_state {
-            self.lans.services.store(&old_state, self.inventory.objects().lan_state());
-        }
-        Ok(())
+        let is_new_loop = self.loops.receive(context.plane, context.ports, from, probe);
+        if is_new_loop { self.update_link_states(context) } else { Ok(()) }
     }
 
-    /// Prepares conntrack for the VIPs that this host is about to take.
-    fn forget_ended_connections(&self, held_services: &BTreeSet<String>) {
-        let model = self.inventory.objects();
-        let taken = held_services.difference(&model.lan_state().held_services);
-        let vips = taken.filter_map(|name| model.services.get(name)).flat_map(|it| &it.vips);
-        let vips = Vec::from_iter(vips.map(|vip| (*vip).into()));
-        if !vips.is_empty() {
-            self.plane.connections().forget_ended_at(&vips, self.plane.now().tick());
-        }
+    pub(crate) fn process_multicast_events(
+        &mut self,
+        plane: &mut Plane,
+    ) -> Result<bool, SwitchError> {
+        multicast::process_events(&mut self.snooper, plane)
     }
 
-    /// The phases of the TCP connections to these VIPs. This searches the whole conntrack table.
-    pub fn tcp_connections_to(
-        &self,
-        vips: impl Iterator<Item = IpAddr>,
-    ) -> impl Iterator<Item = TcpPhase> {
-        let vips = BTreeSet::from_iter(vips.map(Address::from));
-        let entries = self.plane.connections().iter(self.plane.now().tick());
-        entries
-            .filter(move |(it, _)| it.protocol == TCP && vips.contains(&it.service.address))
-            .map(|(_, phase)| phase)
-    }
-
-    /// Whether any of a network's cards has a carrier, and is not blocked.
-    pub fn has_lan_link(&self, network: &Network) -> bool {
-        !cards::open_cards(network, &self.plane.tables(), &self.ports).is_empty()
-    }
-
-    /// Whether a port leads to a LAN.
-    pub fn is_lan_card(&self, port: PortId) -> bool {
-        self.plane.tables().port(port).features.has(Features::CARD)
-    }
-
-    /// The frames that take a notice to the other hosts on a network's LAN. `sender` determines their
-    /// MAC address.
-    pub fn lan_notice(&self, network: &Network, notice: &Notice, sender: u64) -> Vec<Outgoing> {
-        let cards = cards::open_cards(network, &self.plane.tables(), &self.ports);
-        cards::copies(network, &cards, &notice.frame(sender))
-    }
-
-    /// Announces a network's VIPs again from the next [`Switch::maintain_lans`], because another
-    /// host has announced them too.
-    pub fn announce_vips_again(&mut self, network: &str) {
-        self.lans.services.restart_announcements(network);
-    }
-
-    /// Handles a [loop probe](crate::loops) that has arrived on the port `from`.
-    pub fn receive_loop_probe(&mut self, from: PortId, probe: &Notice) -> Result<(), SwitchError> {
-        let (parts, mut context) = self.split();
-        if parts.lans.loops.receive(context.plane, context.ports, from, probe) {
-            parts.lans.update_link_states(&mut context)?;
-        }
-        Ok(())
-    }
-
-    /// Processes received IGMP and MLD messages and expired timers. Returns whether more messages
-    /// may be waiting.
-    pub fn process_multicast_events(&mut self) -> Result<bool, SwitchError> {
-        multicast::process_events(&mut self.lans.snooper, &mut self.plane)
+    /// Why the routes of VIPs cannot be set, if that is so.
+    pub fn vip_route_error(&self) -> Option<&str> {
+        self.vip_routes.error.as_deref()
     }
 
     /// The multicast group memberships.
     pub fn snooper(&self) -> &Snooper {
-        &self.lans.snooper
+        &self.snooper
     }
 
     /// MAC addresses that were recently seen on two ports.
     pub fn duplicates(&self) -> &Duplicates {
-        &self.lans.duplicates
+        &self.duplicates
     }
 
     /// The ports that are blocked because of a loop.
     pub fn loops(&self) -> &Loops {
-        &self.lans.loops
+        &self.loops
     }
 
     /// The ports and tunnels that have dropped frames for a reason in the last minute, each with the
@@ -172,12 +98,22 @@ impl Switch {
         &self,
         reason: dataplane::drops::Reason,
     ) -> impl Iterator<Item = (PortId, u64)> {
-        self.lans.dropping.recent(reason)
+        self.dropping.recent(reason)
     }
 
     /// The ports and tunnels that drop nearly all that they receive.
     pub fn dropping_ports(&self) -> impl Iterator<Item = dropping::Finding> {
-        self.lans.dropping.findings()
+        self.dropping.findings()
+    }
+
+    /// `seed` must be random.
+    pub(crate) fn new(seed: u64) -> Self {
+        let (services, vip_routes, duplicates, loops, dropping) = Default::default();
+        Self { services, vip_routes, snooper: Snooper::new(seed), duplicates, loops, dropping }
+    }
+
+    fn update_link_states(&self, context: &mut Context<'_>) -> Result<(), SwitchError> {
+        link_states::update(&self.loops, context.model(), context)
     }
 }
 
@@ -244,14 +180,15 @@ impl Part for Lans {
     }
 }
 
-impl Lans {
-    /// `seed` must be random.
-    pub(crate) fn new(seed: u64) -> Self {
-        let (services, vip_routes, duplicates, loops, dropping) = Default::default();
-        Self { services, vip_routes, snooper: Snooper::new(seed), duplicates, loops, dropping }
-    }
-
-    fn update_link_states(&self, context: &mut Context<'_>) -> Result<(), SwitchError> {
-        link_states::update(&self.loops, context.model(), context)
+/// Prepares conntrack for the VIPs that this host is about to take.
+pub(crate) fn forget_ended_connections(
+    held_services: &BTreeSet<String>,
+    View { model, plane, .. }: View<'_>,
+) {
+    let taken = held_services.difference(&model.lan_state().held_services);
+    let vips = taken.filter_map(|name| model.services.get(name)).flat_map(|it| &it.vips);
+    let vips = Vec::from_iter(vips.map(|vip| (*vip).into()));
+    if !vips.is_empty() {
+        plane.connections().forget_ended_at(&vips, plane.now().tick());
     }
 }

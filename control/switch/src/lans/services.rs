@@ -45,7 +45,7 @@ struct LanTimers {
 impl LanServices {
     /// When probes, announcements and solicitations are due. Workers signal no answer, so that to a
     /// first solicitation is read at `next_poll`.
-    pub(super) fn deadlines(&self, next_poll: Instant) -> impl Iterator<Item = Instant> {
+    pub(crate) fn deadlines(&self, next_poll: Instant) -> impl Iterator<Item = Instant> {
         let of_networks = self.networks.values().flat_map(move |timers| {
             let hops = timers.next_hops.values().map(move |hop| hop.deadline(next_poll));
             timers.held_vips.values().filter_map(Announcements::deadline).chain(hops)
@@ -54,7 +54,7 @@ impl LanServices {
     }
 
     /// The next hops that have left several solicitations unanswered, each after its network.
-    pub(super) fn silent_hops(&self) -> BTreeSet<(String, IpAddr)> {
+    pub(crate) fn silent_hops(&self) -> BTreeSet<(String, IpAddr)> {
         let hops = self.networks.iter().flat_map(|(network, timers)| {
             let silent = timers.next_hops.iter().filter(|(_, timer)| timer.is_silent());
             silent.map(|(address, _)| (network.clone(), *address))
@@ -63,14 +63,14 @@ impl LanServices {
     }
 
     /// Makes the announcements of a network's VIPs begin again.
-    pub(super) fn restart_announcements(&mut self, network: &str) {
+    pub(crate) fn restart_announcements(&mut self, network: &str) {
         if let Some(timers) = self.networks.get_mut(network) {
             timers.held_vips.clear();
         }
     }
 
     /// What an earlier process has observed. Only a hot restart keeps the VIPs that were held.
-    pub(super) fn restore(&mut self, state_dir: &Path, is_hot_restart: bool) -> LanState {
+    pub(crate) fn restore(&mut self, state_dir: &Path, is_hot_restart: bool) -> LanState {
         self.state_dir = Some(state_dir.to_owned());
         let mut state: LanState = LANS.load(state_dir).unwrap_or_default();
         state.addresses = addresses::load(state_dir).filter(|_| !self.skips_probes);
@@ -81,7 +81,7 @@ impl LanServices {
     }
 
     /// The state after the answers that workers have recorded, and the probes that are due.
-    pub(super) fn observe(
+    pub(crate) fn observe(
         &mut self,
         held_services: BTreeSet<String>,
         now: Instant,
@@ -101,7 +101,7 @@ impl LanServices {
     }
 
     /// Stores the parts of `state` that differ from `old`.
-    pub(super) fn store(&self, old: &LanState, state: &LanState) {
+    pub(crate) fn store(&self, old: &LanState, state: &LanState) {
         let Some(directory) = self.state_dir.as_deref() else { return };
         if old.addresses != state.addresses {
             addresses::store(directory, state.addresses.as_ref());
@@ -173,7 +173,7 @@ impl LanServices {
         networks
     }
 
-    pub(super) fn send_frames(
+    pub(crate) fn send_frames(
         &mut self,
         mut frames: Vec<Outgoing>,
         now: Instant,

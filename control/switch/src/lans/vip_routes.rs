@@ -14,10 +14,13 @@ use std::time::{Duration, Instant};
 
 use base::hash::fnv1a;
 use dataplane::port::tap::device as tap;
+use model::objects::Service;
 use netdev::netlink::{Events, Netlink};
 
-use crate::Switch;
+use super::cards::open_cards;
+use crate::Readiness;
 use crate::drift::Expected;
+use crate::part::View;
 
 /// How often the kernel's tables are read without an event, such as after `ip route replace`.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,57 +30,50 @@ type Route = (u8, IpAddr);
 type Error = Box<dyn std::error::Error>;
 
 #[derive(Debug, Default)]
-pub(super) struct VipRoutes {
+pub(crate) struct VipRoutes {
     queue: Option<OwnedFd>,
     index: Option<u32>,
     routes: BTreeSet<Route>,
     next_read: Option<Instant>,
-    error: Option<String>,
+    pub(super) error: Option<String>,
     /// Whether the process is about to exit.
-    is_withdrawn: bool,
+    pub(crate) is_withdrawn: bool,
 }
 
-impl Switch {
-    /// Whether a VIP has its route in a table now.
-    pub fn has_vip_route(&self, table: u8, vip: IpAddr) -> bool {
-        self.lans.vip_routes.routes.contains(&(table, vip))
+impl VipRoutes {
+    pub(crate) fn has_route(&self, table: u8, vip: IpAddr) -> bool {
+        self.routes.contains(&(table, vip))
     }
 
-    /// Why the routes of VIPs cannot be set, if that is so.
-    pub fn vip_route_error(&self) -> Option<&str> {
-        self.lans.vip_routes.error.as_deref()
-    }
-
-    /// Deletes the routes of VIPs, and adds no further ones. Call it before an exit, except in a hot
-    /// restart.
-    pub fn withdraw_vip_routes(&mut self) {
-        self.lans.vip_routes.is_withdrawn = true;
-        self.update_vip_routes(Instant::now());
-    }
-
-    pub(super) fn update_vip_routes(&mut self, now: Instant) {
-        let desired = self.desired_vip_routes().filter(|_| !self.lans.vip_routes.is_withdrawn);
-        let name = device_name(self.instance());
-        let routes = &mut self.lans.vip_routes;
-        let error = routes.update(&name, desired, now).err().map(|error| error.to_string());
-        if let Some(error) = error.as_ref().filter(|_| error != routes.error) {
+    /// Adds and deletes routes until they are the [desired](Self::desired) ones.
+    pub(crate) fn apply(&mut self, desired: Option<BTreeSet<Route>>, instance: &str, now: Instant) {
+        let error =
+            self.update(&device_name(instance), desired, now).err().map(|it| it.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != self.error) {
             tracing::warn!(error, "cannot set the routes of virtual IP addresses");
         }
-        routes.error = error;
+        self.error = error;
     }
 
     /// A route begins once all backends of its VIP have a result, and lasts while any serves. `None`
     /// if no service has a table.
-    fn desired_vip_routes(&self) -> Option<BTreeSet<Route>> {
-        let model = self.inventory.objects();
+    pub(crate) fn desired(
+        &self,
+        readiness: impl Fn(&Service) -> Readiness,
+        View { model, plane, ports, .. }: View<'_>,
+    ) -> Option<BTreeSet<Route>> {
+        if self.is_withdrawn {
+            return None;
+        }
         let networks = model.networks.values().filter(|network| network.spec.overlay.is_none());
         let mut states = None::<BTreeMap<Route, (bool, bool)>>;
         for network in networks {
             for service in model.services_of(network.id) {
                 let Some(table) = service.spec.route_table else { continue };
                 let states = states.get_or_insert_default();
-                let readiness = self.readiness(service);
-                let is_in_service = self.has_lan_link(network) && !model.is_drained();
+                let readiness = readiness(service);
+                let has_link = !open_cards(network, &plane.tables(), ports).is_empty();
+                let is_in_service = has_link && !model.is_drained();
                 for vip in model.held_vips(service).filter(|_| is_in_service) {
                     let (has_results, serves) = states.entry((table, vip)).or_insert((true, false));
                     *has_results &= readiness.has_results;
@@ -87,13 +83,11 @@ impl Switch {
             }
         }
         let is_desired = |(route @ (table, vip), (has_results, serves)): (Route, _)| {
-            (serves && (has_results || self.has_vip_route(table, vip))).then_some(route)
+            (serves && (has_results || self.has_route(table, vip))).then_some(route)
         };
         Some(states?.into_iter().filter_map(is_desired).collect())
     }
-}
 
-impl VipRoutes {
     /// Keeps the device and the routes of the old process in a hot restart.
     pub(super) fn inherit(instance: &str) -> Self {
         let name = device_name(instance);

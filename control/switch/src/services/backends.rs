@@ -129,7 +129,7 @@ impl BackendHealth {
     }
 
     /// Records and logs new check results. Returns a plan if they change the status of a backend.
-    pub(super) fn take_results(&mut self, inventory: &Inventory) -> Option<Plan> {
+    pub(crate) fn take_results(&mut self, inventory: &Inventory) -> Option<Plan> {
         let mut services = BTreeSet::new();
         for ((service, backend, listener), report) in self.results.take_reports() {
             let checks =

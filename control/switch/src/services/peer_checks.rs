@@ -20,7 +20,7 @@ const MAX_SILENT_ROUNDS: u32 = 5;
 const MAX_ROUNDS_WITHOUT_RESULT: u32 = 3;
 
 #[derive(Debug, Default)]
-pub(super) struct PeerChecks {
+pub(crate) struct PeerChecks {
     peers: BTreeMap<(SegmentId, PortId), Peer>,
 }
 
@@ -112,7 +112,7 @@ impl PeerChecks {
     }
 
     /// Answers a peer's query, or records its reply.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         key: (SegmentId, PortId),
         notice: &Notice,

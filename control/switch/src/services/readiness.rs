@@ -2,9 +2,9 @@
 
 use base::hash::fnv1a;
 use model::BackendEligibility;
-use model::objects::Service;
+use model::objects::{Model, Service};
 
-use crate::Switch;
+use super::Services;
 use crate::stable_text::StableText;
 
 /// What this host can serve of one service.
@@ -19,10 +19,8 @@ pub struct Readiness {
     pub digest: u64,
 }
 
-impl Switch {
-    /// What this host can serve of a service.
-    pub fn readiness(&self, service: &Service) -> Readiness {
-        let model = self.inventory.objects();
+impl Services {
+    pub(crate) fn readiness(&self, model: &Model, service: &Service) -> Readiness {
         // On a named bridge, only the holder of a VIP has an address to check machines from.
         if model.networks.get(&service.spec.network).is_some_and(|it| it.spec.bridge().is_some()) {
             return Readiness { has_results: true, serving: 1, digest: 0 };
@@ -49,7 +47,7 @@ impl Switch {
         parts.dedup();
         let vip = service.vips.iter().min().map(ToString::to_string);
         let port = service.ports.iter().map(|listener| (listener.protocol, listener.port)).min();
-        let has_result = |backend| self.services.health.has_result(model, service, backend);
+        let has_result = |backend| self.health.has_result(model, service, backend);
         Readiness {
             has_results: service.spec.backends.iter().all(has_result),
             serving,

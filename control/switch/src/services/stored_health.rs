@@ -9,16 +9,16 @@ use model::InheritedHealth;
 use model::objects::Model;
 
 #[derive(Debug, Default)]
-pub(super) struct StoredHealth {
+pub(crate) struct StoredHealth {
     state_dir: Option<PathBuf>,
     /// The file's contents.
     passing: BTreeSet<(String, String)>,
-    pub(super) inherited: Option<Arc<InheritedHealth>>,
+    pub(crate) inherited: Option<Arc<InheritedHealth>>,
 }
 
 impl StoredHealth {
     /// `failing` is from the old process of a hot restart.
-    pub(super) fn load(state_dir: &Path, failing: Option<BTreeSet<(String, String)>>) -> Self {
+    pub(crate) fn load(state_dir: &Path, failing: Option<BTreeSet<(String, String)>>) -> Self {
         let passing: BTreeSet<_> = HEALTH.load(state_dir).unwrap_or_default();
         let inherited = failing
             .map_or_else(|| InheritedHealth::Passing(passing.clone()), InheritedHealth::Failing);
@@ -29,7 +29,7 @@ impl StoredHealth {
         }
     }
 
-    pub(super) fn store(&mut self, model: &Model) {
+    pub(crate) fn store(&mut self, model: &Model) {
         let mut passing = BTreeSet::new();
         for service in model.services.values().filter(|service| service.spec.health.is_some()) {
             let with_failing_port =

@@ -31,14 +31,14 @@ use crate::adjacency::{PeerPaths, Rerouted};
 use crate::nat_traversal::NegotiatedPath;
 use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
 use crate::plane::Device;
-use crate::{Switch, SwitchError, compile, underlay_choice};
+use crate::{SwitchError, compile, underlay_choice};
 use keepalive::{Fault, Keepalives};
 use next_hops::{NextHopTracker, peer_by_port};
 use path_mtu::PmtuTracker;
 use static_sas::StaticSaStore;
 
 /// The monitors that keep the paths to all peers current.
-pub(crate) struct Tunnels {
+pub struct Tunnels {
     next_hops: NextHopTracker,
     pmtu: PmtuTracker,
     keepalives: Keepalives,
@@ -50,23 +50,20 @@ pub(crate) struct Tunnels {
     /// The routed links that the tables have.
     routed_links: Vec<RoutedLink>,
     sites: sites::Sites,
-    path_watcher: underlay_choice::Watcher,
+    pub(crate) path_watcher: underlay_choice::Watcher,
     was_underlay_open: bool,
 }
 
-impl Switch {
-    /// Applies a peer's new path MTU.
-    pub fn set_path_mtu(&mut self, change: PathChange) -> Result<(), SwitchError> {
-        set_path_mtu(change, &mut self.split().1)
-    }
-
-    /// Does what the path MTU prober asks for.
-    pub fn handle_path_event(&mut self, event: pmtu::Event) -> Result<(), SwitchError> {
-        let (parts, mut context) = self.split();
+impl Tunnels {
+    pub(crate) fn handle_path_event(
+        &mut self,
+        event: pmtu::Event,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
         match event {
-            pmtu::Event::Change(change) => set_path_mtu(change, &mut context)?,
+            pmtu::Event::Change(change) => set_path_mtu(change, context)?,
             pmtu::Event::TunnelProbes(peer, probes) => {
-                _ = parts.tunnels.pmtu.send_probes(peer, &probes, &context)
+                _ = self.pmtu.send_probes(peer, &probes, context)
             }
         }
         Ok(())
@@ -74,157 +71,62 @@ impl Switch {
 
     /// Applies `host.keepalive`.
     pub fn set_keepalive_interval(&mut self, interval: Duration) {
-        self.tunnels.keepalive_interval = interval;
+        self.keepalive_interval = interval;
     }
 
     /// Applies `encryption.port`.
     pub fn set_key_exchange_port(&mut self, port: u16) {
-        self.tunnels.sites.set_key_exchange_port(port);
+        self.sites.set_key_exchange_port(port);
     }
 
     /// The seconds in which a tunnel with rare keepalives has missed none.
     pub fn quiet_seconds(&self, peer: PortId) -> u64 {
-        self.tunnels.keepalives.get(&peer).map_or(0, |schedule| schedule.quiet_rounds)
+        self.keepalives.get(&peer).map_or(0, |schedule| schedule.quiet_rounds)
     }
 
-    /// Installs the static SAs and republishes the tables. Use it when the SAs have changed but the
-    /// model has not.
-    pub fn install_static_sas(&mut self) -> Result<(), SwitchError> {
-        let model = self.inventory.objects();
-        let changed_peers = self.paths.install_static_sas(model, &self.static_sas, since_epoch());
-        self.tunnels.static_sas.adopt(&self.paths, &mut self.plane);
-        self.split().1.reroute(&changed_peers)
-    }
-
-    /// Installs negotiated SAs, and confirms each batch once all workers use it.
-    pub fn install_negotiated_sas(&mut self, batches: Vec<Batch>) -> Result<(), SwitchError> {
-        let (parts, mut context) = self.split();
-        parts.tunnels.install_negotiated_sas(batches, &mut context)
-    }
-
-    /// Names the peers that are members of this host's cluster. MAC addresses are learned from
-    /// those in every network without anti-spoofing.
-    pub fn set_cluster_peers(&mut self, names: BTreeSet<String>) -> Result<(), SwitchError> {
-        let model = self.inventory.objects();
-        let changed = self.paths.cluster_peers.symmetric_difference(&names);
-        let changed = changed.filter_map(|name| Some(model.peers.get(name)?.id)).collect();
-        self.paths.cluster_peers = names;
-        self.split().1.reroute(&Rerouted::Peers(changed))
-    }
-
-    /// Follows the peers behind NAT, and sends the keepalives that are due. Returns the peers that
-    /// may have lost their keys, and cannot report that. Call it once a second.
-    pub fn maintain_tunnels(&mut self) -> Result<Vec<PeerId>, SwitchError> {
-        let (parts, mut context) = self.split();
-        parts.tunnels.hubs.maintain(&mut context)?;
-        parts.tunnels.static_sas.maintain(context.paths);
-        let mut peers = parts.tunnels.send_keepalives(&mut context)?;
-        peers.extend(parts.tunnels.stale_keys.find(context.paths));
+    /// Returns the peers that may have lost their keys.
+    pub(crate) fn maintain(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Result<Vec<PeerId>, SwitchError> {
+        self.hubs.maintain(context)?;
+        self.static_sas.maintain(context.paths);
+        let mut peers = self.send_keepalives(context)?;
+        peers.extend(self.stale_keys.find(context.paths));
         Ok(peers)
     }
 
-    /// Handles a notice about a tunnel. Returns the peer that has asked for keys, if any. Only a
-    /// hub's role may come through a cleartext tunnel.
-    pub fn receive_tunnel_notice(
+    pub(crate) fn receive(
         &mut self,
         event: &Event,
         notice: &Notice,
+        context: &mut Context<'_>,
     ) -> Result<Option<PeerId>, SwitchError> {
-        let (parts, mut context) = self.split();
-        if let Notice::Role { is_hub, is_reply } = *notice {
-            if let Some(key) = context.peer_of(event) {
-                parts.tunnels.hubs.receive(key, [is_hub, is_reply], &mut context)?;
-            }
-            return Ok(None);
+        let Notice::Role { is_hub, is_reply } = *notice else {
+            return self.receive_notice(event, notice, context);
+        };
+        if let Some(key) = context.peer_of(event) {
+            self.hubs.receive(key, [is_hub, is_reply], context)?;
         }
-        parts.tunnels.receive_notice(event, notice, &mut context)
+        Ok(None)
     }
 
     /// How the encrypted tunnel to a static peer fails, if it does.
     pub fn tunnel_fault(&self, peer: PortId) -> Option<Fault> {
-        self.tunnels.keepalives.get(&peer)?.fault()
+        self.keepalives.get(&peer)?.fault()
     }
 
     /// Whether a packet was sent to any peer in the last five seconds, as of the last call of
-    /// [`Switch::maintain`].
+    /// [`crate::Switch::maintain`].
     pub fn has_sent_to_peers(&self) -> bool {
-        self.tunnels.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
-    }
-
-    /// Whether the host's addresses or its default route have changed since the last call that
-    /// returned true.
-    pub fn have_paths_changed(&mut self) -> bool {
-        self.tunnels.path_watcher.has_changed(&self.process.alias_prefix)
+        self.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
     /// The path MTU prober; `None` without an underlay.
     pub fn prober(&self) -> Option<&Rc<Prober>> {
-        self.tunnels.pmtu.prober()
-    }
-}
-
-impl Part for Tunnels {
-    fn follow(
-        &mut self,
-        phase: Phase,
-        plan: &mut Transition,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        let Transition { changes, removals, additions, next, .. } = &*plan;
-        let Context { plane, ports, paths, static_sas, .. } = context;
-        match phase {
-            Phase::Prepare => {
-                let has_new_fences = plane.fences.follow(changes, next, Instant::now());
-                if has_new_fences && changes.is_empty() {
-                    plane.publish((*plane.tables()).clone())?;
-                }
-            }
-            Phase::Remove => self.remove_peers(removals, next, paths),
-            Phase::Add if !additions.is_empty() => {
-                self.add_peers(additions, next, paths);
-                let rerouted = self.next_hops.resolve(ports, next, paths);
-                plan.rerouted =
-                    rerouted.union(paths.install_static_sas(next, static_sas, since_epoch()));
-                self.static_sas.adopt(paths, plane);
-            }
-            Phase::Settle => {
-                self.update_underlay(context)?;
-                self.update_routed_links(context)?;
-                self.sites.follow(affects_ports(changes), context);
-                self.hubs.follow(context)?;
-            }
-            _ => {}
-        }
-        Ok(())
+        self.pmtu.prober()
     }
 
-    fn reconcile(
-        &mut self,
-        step: Step,
-        pass: &mut Pass,
-        context: &mut Context<'_>,
-    ) -> Result<(), SwitchError> {
-        match step {
-            Step::Repair => {}
-            Step::Settle => {
-                let Events { links, routes, .. } = &pass.events;
-                self.path_watcher.has_link_events |= !links.is_empty();
-                self.retry_prober(context);
-                self.sites.reconcile(!links.is_empty() || !routes.is_empty(), context);
-                self.update_next_hops(context)?;
-                self.update_underlay(context)?;
-            }
-            Step::Maintain => self.pmtu.note_traffic(context.model(), context.plane),
-        }
-        Ok(())
-    }
-
-    fn problems(&self, view: View<'_>) -> Vec<Warning> {
-        self.link_problems(view)
-    }
-}
-
-impl Tunnels {
     pub(crate) fn new(instance: &str, config: &Configuration) -> Result<Self, SwitchError> {
         Ok(Self {
             next_hops: NextHopTracker::default(),
@@ -258,7 +160,7 @@ impl Tunnels {
         Ok(())
     }
 
-    fn install_negotiated_sas(
+    pub(crate) fn install_negotiated_sas(
         &mut self,
         batches: Vec<Batch>,
         context: &mut Context<'_>,
@@ -415,6 +317,67 @@ impl Tunnels {
             self.update_next_hops(context)?;
         }
         Ok(())
+    }
+}
+
+impl Part for Tunnels {
+    fn follow(
+        &mut self,
+        phase: Phase,
+        plan: &mut Transition,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        let Transition { changes, removals, additions, next, .. } = &*plan;
+        let Context { plane, ports, paths, static_sas, .. } = context;
+        match phase {
+            Phase::Prepare => {
+                let has_new_fences = plane.fences.follow(changes, next, Instant::now());
+                if has_new_fences && changes.is_empty() {
+                    plane.publish((*plane.tables()).clone())?;
+                }
+            }
+            Phase::Remove => self.remove_peers(removals, next, paths),
+            Phase::Add if !additions.is_empty() => {
+                self.add_peers(additions, next, paths);
+                let rerouted = self.next_hops.resolve(ports, next, paths);
+                plan.rerouted =
+                    rerouted.union(paths.install_static_sas(next, static_sas, since_epoch()));
+                self.static_sas.adopt(paths, plane);
+            }
+            Phase::Settle => {
+                self.update_underlay(context)?;
+                self.update_routed_links(context)?;
+                self.sites.follow(affects_ports(changes), context);
+                self.hubs.follow(context)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn reconcile(
+        &mut self,
+        step: Step,
+        pass: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        match step {
+            Step::Repair => {}
+            Step::Settle => {
+                let Events { links, routes, .. } = &pass.events;
+                self.path_watcher.has_link_events |= !links.is_empty();
+                self.retry_prober(context);
+                self.sites.reconcile(!links.is_empty() || !routes.is_empty(), context);
+                self.update_next_hops(context)?;
+                self.update_underlay(context)?;
+            }
+            Step::Maintain => self.pmtu.note_traffic(context.model(), context.plane),
+        }
+        Ok(())
+    }
+
+    fn problems(&self, view: View<'_>) -> Vec<Warning> {
+        self.link_problems(view)
     }
 }
 

@@ -93,6 +93,23 @@ fn guests_tap_is_restored_after_each_change() {
 }
 
 #[test]
+fn devices_that_were_renamed_while_heddle_was_down_are_adopted() {
+    let testbed = Testbed::empty();
+    let (mut hosts, container) = with_host_port(&testbed);
+    let _guest = hosts.add_guest(0, 11);
+    let names = ["mgmt", "hdv-vm11", "br-hd-vms", "heddle-out"];
+    let indices = |host: &Container| names.map(|name| host.link(name).unwrap().index);
+    let original = indices(&hosts.hosts[0]);
+    hosts.kill(0);
+    for name in names {
+        hosts.hosts[0].exec(&format!("ip link set {name} down name x{name}"));
+    }
+    hosts.site.start_heddle(0).unwrap();
+    [2, 11].into_iter().for_each(|number| container.wait_for_ping(address(number)));
+    assert_eq!(indices(&hosts.hosts[0]), original);
+}
+
+#[test]
 fn status_names_a_change_until_it_can_be_undone() {
     let testbed = Testbed::empty();
     let (hosts, container) = with_host_port(&testbed);

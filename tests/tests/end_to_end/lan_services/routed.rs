@@ -180,3 +180,26 @@ fn routing_daemons_are_told_when_the_last_service_goes_and_when_heddle_stops() {
         wait_for_eq("the deleted routes", &round, || count(&format!("Deleted {vip}")));
     }
 }
+
+#[test]
+fn a_vips_route_returns_after_each_change_of_its_device_or_table() {
+    let (testbed, lan) = lan();
+    let balancer = Balancer::on_parent(&testbed, &lan, "");
+    balancer.client.run(&format!(
+        "service create web --network lan --vip {} --port 80 --masquerade true \
+         --route-table 100 --backend 192.0.2.11",
+        VIPS[0]
+    ));
+    let routes = || balancer.host.sh("ip -4 route show table all | grep 'table 100' || true");
+    let original =
+        eventually("the VIP has its route", || Some(routes()).filter(|it| !it.is_empty()));
+    let device = original.split_whitespace().find(|word| word.starts_with("heddle-r")).unwrap();
+    for change in [
+        "ip route flush table 100".to_owned(),
+        format!("ip link set {device} down"),
+        format!("ip link set {device} down name renamed"),
+    ] {
+        balancer.host.exec(&change);
+        wait_for_eq(&change, &original, routes);
+    }
+}

@@ -294,8 +294,8 @@ fn backend_that_fails_its_health_check_is_removed_on_all_hosts() {
     assert_eq!([backend_rows(&first), backend_rows(&second)], [["1 10.9.0.10"]; 2]);
     let (service, web_2) =
         (&first.model().services["frontend"], config::service::BackendTarget::named("web-2"));
-    let health =
-        first.daemon.switch().health_of(service, &web_2, service.backend_statuses[1]).unwrap();
+    let (services, status) = (&first.daemon.switch().services, service.backend_statuses[1]);
+    let (health, _) = services.health_at(first.model(), service, &web_2, status, None).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
     // An unrelated update keeps the health check result.
     first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));

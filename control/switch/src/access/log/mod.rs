@@ -146,7 +146,7 @@ impl ConnectionLog {
 
     /// Processes the new events and the open connections. Before a change to the model `next`, it
     /// only names what is new.
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         plane: &Plane,
         model: &Model,
