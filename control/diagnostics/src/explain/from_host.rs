@@ -15,7 +15,7 @@ use pipelines::nat::published::RELAY_MAC;
 use pipelines::packet::proxy_option::{ClientNetwork, ProxyOption};
 
 use super::hop::{Input, Outlet, Transit};
-use super::ingress::{IngressFrame, build_packet};
+use super::ingress::{IngressFrame, build_packet, has_lan};
 use super::packet::{build_frame, with_proxy_option};
 use super::request::{Flow, Protocol};
 
@@ -81,7 +81,11 @@ impl<'a> HostKernel<'a> {
         );
         let frame = build_frame(macs, None, &packet);
         let client = option.map(|_| client.ip());
-        Some(IngressFrame { port, frame, sockets: Some(sockets), client, note: Some(note) })
+        Some(IngressFrame {
+            client,
+            note: Some(note),
+            ..IngressFrame::new(port, frame, Some(sockets))
+        })
     }
 
     /// How the host's kernel reaches an address in one of heddle's networks.
@@ -145,9 +149,7 @@ impl<'a> HostKernel<'a> {
 
     /// Whether an address is in a network that a card attaches to a LAN.
     pub(super) fn is_on_lan(&self, address: IpAddr) -> bool {
-        self.network_with(address).is_some_and(|network| {
-            network.spec.is_on_lan() || self.model.has_lan_port(&network.spec.name)
-        })
+        self.network_with(address).is_some_and(|network| has_lan(self.model, network))
     }
 
     /// Whether a device is the host's in one of heddle's networks.

@@ -79,7 +79,7 @@ impl Transit<'_> {
         note: Option<String>,
     ) -> Result<IngressFrame, RequestError> {
         let frame = build_frame(outlet.macs, None, &build_packet(self.flow, sockets, self.is_syn)?);
-        Ok(IngressFrame { port: outlet.port, frame, sockets: Some(sockets), client: None, note })
+        Ok(IngressFrame { note, ..IngressFrame::new(outlet.port, frame, Some(sockets)) })
     }
 }
 

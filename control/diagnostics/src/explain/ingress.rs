@@ -23,6 +23,18 @@ pub(super) struct IngressFrame {
     /// The client that rules see in place of the proxy.
     pub(super) client: Option<IpAddr>,
     pub(super) note: Option<String>,
+    /// If `frame` asks for a machine on a LAN: the packet that follows its answer.
+    pub(super) resolved: Option<Vec<u8>>,
+}
+
+impl IngressFrame {
+    pub(super) const fn new(
+        port: PortId,
+        frame: Vec<u8>,
+        sockets: Option<[SocketAddr; 2]>,
+    ) -> Self {
+        Self { port, frame, sockets, client: None, note: None, resolved: None }
+    }
 }
 
 /// Why an explain request cannot be resolved to a packet.
@@ -133,7 +145,7 @@ pub(super) fn build_ingress_frame(
             let port = from.map(IngressPort::id);
             crate::addresses::fill_missing_macs(model, port, &mut frame);
             let port = port.map_or_else(|| port_of_source(model, &frame), Ok)?;
-            Ok(IngressFrame { port, frame, sockets: None, client: None, note: None })
+            Ok(IngressFrame::new(port, frame, None))
         }
     }
 }
@@ -227,7 +239,7 @@ fn underlay_ingress_frame(
     };
     let ends = socket_addresses(flow, [source, destination])?;
     let frame = build_frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
-    Ok(IngressFrame { port: underlay.id, frame, sockets: Some(ends), client: None, note: None })
+    Ok(IngressFrame::new(underlay.id, frame, Some(ends)))
 }
 
 /// Adds the flow's ports to its source and destination addresses.
@@ -280,7 +292,12 @@ impl<'m> InternalFlow<'m> {
             _ => linked_peers.find(|it| it.peer.id == ingress.id()).map(|it| it.mac),
         };
         let owner = || model.address_owner(segment, &target).map(|endpoint| endpoint.mac);
-        let source_mac = source_mac.or_else(owner).unwrap_or(EXTERNAL_MAC);
+        // A peer's kernel sends as the gateway.
+        let gateway = network.spec.subnet_of(addresses[0]).and_then(|subnet| subnet.gateway);
+        let is_from_kernel =
+            matches!(ingress, IngressPort::Peer(_)) && gateway == Some(addresses[0]);
+        let kernel = is_from_kernel.then_some(network.gateway_mac);
+        let source_mac = source_mac.or_else(owner).or(kernel).unwrap_or(EXTERNAL_MAC);
         Ok(Self { model, ingress, network, segment, vlan, addresses, source_mac })
     }
 
@@ -305,7 +322,12 @@ impl<'m> InternalFlow<'m> {
             IngressPort::Peer(peer) => self.encapsulate(peer, &frame)?,
             ingress => (ingress.id(), frame),
         };
-        Ok(IngressFrame { port, frame, sockets: Some(ends), client: None, note })
+        let is_to_lan = note.is_some()
+            && matches!(self.ingress, IngressPort::Endpoint(endpoint) if !endpoint.spec.lan)
+            && has_lan(self.model, self.network);
+        let resolved =
+            is_to_lan.then(|| build_frame([self.source_mac, EXTERNAL_MAC], self.vlan, &packet));
+        Ok(IngressFrame { note, resolved, ..IngressFrame::new(port, frame, Some(ends)) })
     }
 
     /// The frame's next hop: the destination if it is on the link, and otherwise the router.
@@ -364,6 +386,11 @@ impl<'m> InternalFlow<'m> {
         let frame = frame.ok_or(RequestError::Versions(vteps[0], vteps[1]))?;
         Ok((if self.network.spec.is_encrypted() { peer.id } else { underlay.id }, frame))
     }
+}
+
+/// Whether a card attaches a network to a LAN.
+pub(super) fn has_lan(model: &Model, network: &Network) -> bool {
+    network.spec.is_on_lan() || model.has_lan_port(&network.spec.name)
 }
 
 fn link_of<'m>(model: &'m Model, network: &Network) -> Option<&'m RoutedLink> {

@@ -257,7 +257,20 @@ impl Simulator {
         if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
             return Ok((explanation.for_unpublished_port(), None));
         }
-        Ok((explanation, next))
+        Ok((self.after_resolution(request, input, explanation)?, next))
+    }
+
+    /// Adds the packet that follows an ARP or ND request to a LAN, if that packet would not pass.
+    fn after_resolution(
+        &self,
+        request: &Question,
+        IngressFrame { port, sockets, resolved, .. }: IngressFrame,
+        explanation: Explanation,
+    ) -> Result<Explanation, Error> {
+        let Some(frame) = resolved.filter(|_| explanation.passes) else { return Ok(explanation) };
+        let input = IngressFrame::new(port, frame, sockets);
+        let (pass, _) = self.simulate(request, &|_| Ok(Hop::of_frame(input.clone())))?;
+        Ok(if pass.passes { explanation } else { explanation.followed_by(pass) })
     }
 
     fn first_hop(&self, request: &Question, is_syn: bool) -> Result<Hop, RequestError> {

@@ -171,6 +171,14 @@ fn unknown_destination_shows_the_arp_or_nd_request() {
 }
 
 #[test]
+fn the_senders_rules_judge_a_packet_for_an_unknown_machine_of_a_lan() {
+    let simulator = simulator_for(&format!("{CONFIG}acl = \"allow tcp to any port 22\"\n"));
+    assert!(run_explain(&simulator, "tcp lan-1 192.168.10.9:22").passes);
+    let denied = run_explain(&simulator, "tcp lan-1 192.168.10.9:80");
+    assert_eq!((denied.passes, &*denied.drops[0].reason), (false, "denied"), "{}", denied.text);
+}
+
+#[test]
 fn invalid_requests_name_the_problem() {
     let simulator = simulator_for(CONFIG);
     for (words, text) in [

@@ -1,17 +1,35 @@
 //! `heddle explain` agrees with real connections, between every kind of source and destination of a
-//! hub with containers, a floating address and two offices. A seed chooses the networks' modes,
-//! the access rules and the subnets that the link lists.
+//! hub and two offices: containers, a guest, an overlay, a LAN, hosts, machines, a service and a
+//! floating address. A seed chooses the networks' modes, the access rules and the link's subnets.
 
 use std::fmt::Write;
 
+use perf::lab::guests::StandIn;
 use tests::prelude::*;
 
-use super::internet::{Internet, Line, SERVER};
+use super::internet::{Internet, Line, SERVER, cable};
 
 const PORT: u16 = 80;
 const FLOATING_PORT: u16 = 443;
-/// The hub's containers, each with the number of its network. The first is the services' backend.
-const CONTAINERS: [(&str, u8); 5] = [("a", 1), ("b", 1), ("c", 2), ("d", 2), ("e", 3)];
+/// The endpoints, each with its site and the number of its network. The first is the backend of a
+/// service, and the last is a guest. Networks 1 to 3 are bridges.
+const ENDPOINTS: [(&str, usize, u8); 9] = [
+    ("a", SERVER, 1),
+    ("b", SERVER, 1),
+    ("c", SERVER, 2),
+    ("d", SERVER, 2),
+    ("e", SERVER, 3),
+    ("near", SERVER, OVERLAY),
+    ("far", OFFICE, OVERLAY),
+    ("on-lan", SERVER, LAN),
+    ("vm", SERVER, 2),
+];
+const GUEST: usize = ENDPOINTS.len() - 1;
+const GUEST_MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0, 0, 0x67]);
+const OFFICE: usize = 1;
+/// The network that the hub shares with that office, and the one on its second card.
+const OVERLAY: u8 = 4;
+const LAN: u8 = 5;
 const FLOATING: [&str; 2] = ["10.1.0.50", "2001:db8:1::50"];
 /// How long a connection has to fail if `explain` says so. A slow one cannot fail the test.
 const REFUSAL_TIME: Duration = Duration::from_millis(400);
@@ -27,7 +45,9 @@ struct Node<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NodeKind {
-    Container,
+    Endpoint,
+    /// An endpoint or a machine in the network [`LAN`], which has no router.
+    OnLan,
     Host,
     Machine,
     /// The hub's router, which stands for the internet.
@@ -44,14 +64,18 @@ struct Target {
 
 struct World {
     internet: Internet,
+    /// Those of [`ENDPOINTS`].
     containers: Vec<Container>,
+    guest: StandIn,
+    lan_machine: Container,
+    floating_backend: Container,
 }
 
 /// The settings that differ between rounds.
 #[derive(Debug, Clone)]
 struct Settings {
     networks: [&'static str; 3],
-    rules: [&'static str; CONTAINERS.len()],
+    rules: [&'static str; ENDPOINTS.len()],
     /// The networks that the hub's port lists.
     hub_subnets: Vec<u8>,
     /// The networks that the offices' entry for the hub lists.
@@ -74,7 +98,7 @@ fn explain_agrees_with_real_connections() {
         world.load(&settings);
         let flows = pairs.iter().map(|&(node, target)| (node, target, random.below(2)));
         let mut flows = Vec::from_iter(flows);
-        flows.retain(|_| random.below(short_or_full(4, 1)) == 0);
+        flows.retain(|_| random.below(short_or_full(6, 1)) == 0);
         let flows = flows.into_iter().filter_map(|(node, target, version)| {
             let server = target.sockets[version];
             let (passes, text) = world.explain(node.site, node.source_for(server)?, server);
@@ -132,21 +156,37 @@ fn explain_and_status_name_what_keeps_an_office_from_a_container() {
 
 impl World {
     fn start() -> Self {
-        let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT, Line::NAT], true);
+        let mut internet = Internet::build(&[Line::PUBLIC, Line::PUBLIC, Line::NAT], true);
         internet.start_star();
-        let names = CONTAINERS.iter().map(|(name, _)| *name).chain(["f"]);
-        let containers = Vec::from_iter(names.map(|name| internet.add_namespace(name)));
+        let containers = ENDPOINTS[..GUEST].iter().map(|(name, ..)| internet.add_namespace(name));
+        let containers = Vec::from_iter(containers);
+        let guest = StandIn::create(internet.lab(), "vm", GUEST_MAC).unwrap();
+        let [lan_machine, floating_backend] = ["lan", "f"].map(|name| internet.add_namespace(name));
         let hub = &internet.sites[SERVER];
-        hub.router.sh(
-            "ip route add 10.71.0.0/16 via 10.1.0.2; ip route add fd71::/16 via 2001:db8:1::2
-            ip route add 192.168.1.2 via 10.1.0.2; ip route add fd00:1::2 via 2001:db8:1::2",
-        );
+        hub.router
+            .sh("ip route add 10.71.0.0/16 via 10.1.0.2; ip route add fd71::/16 via 2001:db8:1::2
+            ip route add 192.168.1.2 via 10.1.0.2; ip route add fd00:1::2 via 2001:db8:1::2");
+        cable(&hub.host, "eth1", &lan_machine, DEVICE);
+        add_addresses(&lan_machine, DEVICE, &address(LAN, 99));
         let hosts = internet.sites.iter().map(|site| &site.host);
-        for server in containers.iter().chain(hosts).chain([&hub.router]) {
+        let others = [&hub.router, &guest, &lan_machine, &floating_backend];
+        for server in containers.iter().chain(hosts).chain(others) {
             serve(server, PORT, 0);
         }
         (1..3).for_each(|office| internet.wait_for_link(office, SERVER));
-        Self { internet, containers }
+        let mut world = Self { internet, containers, guest, lan_machine, floating_backend };
+        world.load(&Settings::open());
+        world.boot_guest();
+        world
+    }
+
+    fn boot_guest(&mut self) {
+        self.guest.attach(&self.internet.sites[SERVER].host, 1).unwrap();
+        add_addresses(&self.guest, DEVICE, &endpoint_address(GUEST));
+        for gateway in address(ENDPOINTS[GUEST].2, 1) {
+            self.guest.exec(&format!("ip route replace default via {gateway}"));
+            self.guest.wait_for_ping(gateway);
+        }
     }
 
     /// Its network lacks IPv6, so the proxy serves that address.
@@ -156,7 +196,7 @@ impl World {
         hub.run("cluster init");
         hub.run(&format!("cluster settings --floating {v4}/32 {v6}/128"));
         hub.run("network create app --driver overlay --subnet 10.72.0.0/24");
-        let netns = self.containers[CONTAINERS.len()].netns_name();
+        let netns = self.floating_backend.netns_name();
         hub.run(&format!("endpoint create f --network app --netns {netns}"));
         hub.run(&format!(
             "service create shop --network app --backend f --floating {v4},{v6} \
@@ -178,35 +218,47 @@ impl World {
             self.internet.star_config(site).replace(&first, &(list + &first))
         };
         let hub = with_subnets(SERVER, "192.168.1.0/24", &settings.hub_subnets);
-        self.internet.reload(SERVER, &(hub + &self.tables(settings)));
+        // The office of the overlay has a fixed address.
+        let hub = hub.replace("name = \"site-2\"", "name = \"site-2\"\naddress = \"10.2.0.2\"");
+        self.internet.reload(SERVER, &(hub + &self.hub_tables(settings)));
         for office in 1..3 {
             let file = with_subnets(office, "192.168.0.0/16", &settings.office_subnets);
-            self.internet.reload(office, &file);
+            self.internet.reload(office, &(file + &self.endpoint_tables(office, settings)));
         }
-        for container in &self.containers[..CONTAINERS.len()] {
+        for container in &self.containers {
             wait_until("the container has its addresses", || {
                 container.link(DEVICE).is_some() && container.global_addresses(DEVICE).len() == 2
             });
         }
     }
 
-    fn tables(&self, settings: &Settings) -> String {
+    /// A site's endpoints, and its part of the overlay.
+    fn endpoint_tables(&self, site: usize, settings: &Settings) -> String {
         let mut text = String::new();
-        for (number, keys) in (1..).zip(settings.networks) {
-            let subnets = subnets(number);
-            let table = format!("name = \"n{number}\"\ndriver = \"bridge\"\nsubnets = {subnets:?}");
-            writeln!(text, "[[network]]\n{table}\n{keys}").unwrap();
+        for (index, (name, home, network)) in ENDPOINTS.into_iter().enumerate() {
+            let addresses = endpoint_address(index).map(|address| address.to_string());
+            let keys =
+                format!("name = \"{name}\"\nnetwork = \"n{network}\"\naddress = {addresses:?}");
+            if home == site {
+                let device = match self.containers.get(index) {
+                    Some(it) => format!("kind = \"veth\"\nnetns = \"{}\"", it.netns_name()),
+                    None => format!("kind = \"guest\"\nmac = \"{GUEST_MAC}\""),
+                };
+                let rules = Some(settings.rules[index]).filter(|rules| !rules.is_empty());
+                let acl = rules.map(|rules| format!("acl = \"{rules}\"")).unwrap_or_default();
+                writeln!(text, "[[port]]\n{keys}\n{device}\n{acl}").unwrap();
+            } else if network == OVERLAY && site <= OFFICE {
+                writeln!(text, "[[remote]]\n{keys}\npeer = \"site-{}\"", home + 1).unwrap();
+                text += &network_table(OVERLAY, "overlay", "vni = 6000\nencrypted = true");
+            }
         }
-        for (index, (name, network)) in CONTAINERS.into_iter().enumerate() {
-            let (netns, rules) = (self.containers[index].netns_name(), settings.rules[index]);
-            let addresses = container_address(index).map(|address| address.to_string());
-            let acl = if rules.is_empty() { String::new() } else { format!("acl = \"{rules}\"") };
-            let table = format!("name = \"{name}\"\nnetwork = \"n{network}\"\nkind = \"veth\"");
-            writeln!(
-                text,
-                "[[port]]\n{table}\nnetns = \"{netns}\"\naddress = {addresses:?}\n{acl}"
-            )
-            .unwrap();
+        text
+    }
+
+    fn hub_tables(&self, settings: &Settings) -> String {
+        let mut text = self.endpoint_tables(SERVER, settings);
+        for (number, keys) in (1..).zip(settings.networks).chain([(LAN, "parent = \"eth1\"")]) {
+            text += &network_table(number, "bridge", keys);
         }
         let vips = address(1, 200).map(|address| address.to_string());
         let port = format!("{{ target = {PORT}, published = {PUBLISHED_PORT} }}");
@@ -218,10 +270,12 @@ impl World {
 
     fn nodes(&self) -> Vec<Node<'_>> {
         let node = |netns, site, kind, addresses| Node { netns, site, kind, addresses };
-        let containers = self.containers[..CONTAINERS.len()].iter().enumerate();
-        let mut nodes = Vec::from_iter(containers.map(|(index, container)| {
-            node(container, SERVER, NodeKind::Container, container_address(index))
+        let endpoints = self.containers.iter().chain([&*self.guest]).zip(ENDPOINTS).enumerate();
+        let mut nodes = Vec::from_iter(endpoints.map(|(index, (netns, (_, site, network)))| {
+            let kind = if network == LAN { NodeKind::OnLan } else { NodeKind::Endpoint };
+            node(netns, site, kind, endpoint_address(index))
         }));
+        nodes.push(node(&self.lan_machine, SERVER, NodeKind::OnLan, address(LAN, 99)));
         for (index, site) in self.internet.sites.iter().enumerate().take(2) {
             let on_link = [format!("10.99.0.{}", index + 1), format!("fd99::{}", index + 1)];
             nodes.push(node(&site.host, index, NodeKind::Host, on_link.map(|it| ip(&it))));
@@ -267,7 +321,10 @@ impl World {
             writeln!(text, "site-{}: {}", site + 1, answer["text"].as_str().unwrap()).unwrap();
             let port = answer["to"][0].as_str().unwrap_or_default();
             // A routed network's port is not published, and no program on the host has it.
-            if server.port() == PUBLISHED_PORT && (port == "link" || port.starts_with("_host.")) {
+            let is_for_host = port == "link" || port.starts_with("_host.");
+            // No route leads from an office's uplink to another site.
+            let takes_uplink = site != SERVER && text.contains("the packet takes no link");
+            if server.port() == PUBLISHED_PORT && is_for_host || takes_uplink {
                 return (false, text);
             }
             let peer = port.strip_prefix("site-");
@@ -283,7 +340,7 @@ impl World {
 impl Settings {
     /// Every site reaches every container.
     fn open() -> Self {
-        let (networks, rules) = ([UNPROTECTED; 3], [""; CONTAINERS.len()]);
+        let (networks, rules) = ([UNPROTECTED; 3], [""; ENDPOINTS.len()]);
         Self { networks, rules, hub_subnets: vec![1, 2, 3], office_subnets: vec![1, 2, 3] }
     }
 
@@ -310,7 +367,7 @@ impl Settings {
             "allow any from @host; allow any to @host",
             "deny any to 192.168.0.0/16; deny any from 10.71.0.0/16; allow any",
         ];
-        let rules = CONTAINERS.map(|_| random.choose(&rules));
+        let rules = ENDPOINTS.map(|_| random.choose(&rules));
         let mut listed = || Vec::from_iter((1..=3).filter(|_| random.below(4) > 0));
         Self { networks, rules, hub_subnets: listed(), office_subnets: listed() }
     }
@@ -338,11 +395,12 @@ fn passes_heddle(node: &Node<'_>, target: &Target) -> bool {
     let is_public = target.sockets[0].ip().to_string().starts_with("10.1.0.");
     match (node.kind, target.owner) {
         _ if is_own => false,
-        (NodeKind::Container, _) => true,
+        (NodeKind::OnLan, owner) => owner == Some(NodeKind::OnLan),
+        (_, Some(NodeKind::OnLan)) => false,
         // An office reaches the hub's public addresses through the internet.
         _ if node.site != SERVER && is_public => false,
-        (NodeKind::External, Some(owner)) => owner == NodeKind::Container,
-        (_, None | Some(NodeKind::Container)) => true,
+        (NodeKind::External, Some(owner)) => owner == NodeKind::Endpoint,
+        (NodeKind::Endpoint, _) | (_, None | Some(NodeKind::Endpoint)) => true,
         _ => node.site != target.site,
     }
 }
@@ -368,6 +426,13 @@ fn address(network: u8, host: usize) -> [IpAddr; 2] {
     [format!("10.71.{network}.{host}"), format!("fd71:{network}::{host}")].map(|text| ip(&text))
 }
 
-fn container_address(index: usize) -> [IpAddr; 2] {
-    address(CONTAINERS[index].1, 2 + index)
+fn endpoint_address(index: usize) -> [IpAddr; 2] {
+    address(ENDPOINTS[index].2, 2 + index)
+}
+
+fn network_table(number: u8, driver: &str, keys: &str) -> String {
+    let subnets = subnets(number);
+    format!(
+        "[[network]]\nname = \"n{number}\"\ndriver = \"{driver}\"\nsubnets = {subnets:?}\n{keys}\n"
+    )
 }

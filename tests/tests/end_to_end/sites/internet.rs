@@ -1,5 +1,6 @@
 //! A small internet with a server and its offices. Site N, from 1, has a router, a host and a machine.
 
+use perf::lab::host::Lab;
 use tests::host_section;
 use tests::prelude::*;
 
@@ -86,6 +87,10 @@ impl Internet {
 
     pub(super) fn add_namespace(&self, name: &str) -> Container {
         self.testbed.add_namespace(name)
+    }
+
+    pub(super) fn lab(&self) -> &Lab {
+        self.testbed.lab()
     }
 
     fn add_site(&mut self, line: Line) {
