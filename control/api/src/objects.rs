@@ -103,14 +103,10 @@ impl Api {
         self.daemon.borrow().inspect(Kind::Network, network)?;
         for _ip_version in 0..2 {
             let Some(request) = self.daemon.borrow().missing_block(network) else { break };
-            self.grant_or_error(request).await?;
+            self.grant_or_reuse(request).await?;
         }
         let result = self.daemon.borrow().check_addresses(network);
         result.map(|()| ApiResponse::empty()).map_err(ApiResponse::conflict)
-    }
-
-    pub(crate) async fn reload(&self) -> Reply {
-        await_change(graceful::reload(&self.daemon)).await.map(ApiResponse::ok)
     }
 
     async fn wait_for_service_removals(&self) {
@@ -203,7 +199,7 @@ impl Api {
     }
 }
 
-async fn await_change<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
+pub(crate) async fn await_change<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
     let result = change.await.map_err(ApiResponse::internal)?;
     Ok(result.ok_or_else(|| ApiResponse::conflict("heddle is shutting down"))??)
 }

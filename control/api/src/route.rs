@@ -51,6 +51,10 @@ enum Target<'a> {
     UnenforcedRules,
     Status,
     Reload,
+    ReloadPreview,
+    ReloadTrial,
+    ReloadConfirmation,
+    Export,
     Drain,
     Stop,
     Upgrade,
@@ -154,7 +158,16 @@ impl Api {
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::from_paths(self.daemon.borrow().switch().peer_paths())))
             }
-            (&Method::POST, Target::Reload) => self.reload().await,
+            (&Method::POST, Target::Reload) => self.reload(query, &body).await,
+            (&Method::GET, Target::ReloadPreview) => {
+                Ok(ApiResponse::ok(self.daemon.borrow().preview_reload()?))
+            }
+            (&Method::POST, Target::ReloadTrial) => self.try_reload(body).await,
+            (&Method::POST, Target::ReloadConfirmation) => {
+                self.daemon.borrow_mut().confirm_reload()?;
+                Ok(ApiResponse::empty())
+            }
+            (&Method::GET, Target::Export) => Ok(ApiResponse::ok(self.daemon.borrow().export())),
             (&Method::GET, Target::Drain) => {
                 Ok(ApiResponse::ok(self.daemon.borrow().drain_progress()))
             }
@@ -225,6 +238,9 @@ impl<'a> Target<'a> {
                 ),
             ) => Self::Swarm(name),
             ("observe", Some("summary")) => Self::ObservedSummary,
+            ("reload", Some("preview")) => Self::ReloadPreview,
+            ("reload", Some("trial")) => Self::ReloadTrial,
+            ("reload", Some("confirm")) => Self::ReloadConfirmation,
             (_, Some(_)) => return None,
             ("observe", _) => Self::Observe,
             ("service-names", _) => Self::ServiceNames,
@@ -232,6 +248,7 @@ impl<'a> Target<'a> {
             ("unenforced-rules", _) => Self::UnenforcedRules,
             ("status", _) => Self::Status,
             ("reload", _) => Self::Reload,
+            ("export", _) => Self::Export,
             ("drain", _) => Self::Drain,
             ("stop", _) => Self::Stop,
             ("upgrade", _) => Self::Upgrade,

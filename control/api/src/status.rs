@@ -34,6 +34,9 @@ pub struct Status {
     /// Whether `heddle drain` or a swarm has taken this host out of service.
     #[serde(default)]
     pub drained: bool,
+    /// The configuration file, compared with what runs.
+    #[serde(default)]
+    pub file: daemon::reload::FileStatus,
     /// The cluster.
     pub cluster: show::cluster::View,
     /// The runtimes other than Docker that have containers here. `heddle status` adds Docker.
@@ -158,6 +161,7 @@ impl Status {
             floating: Vec::new(),
             failover: failover(daemon, &names),
             drained: daemon.is_drained(),
+            file: daemon.file_status(),
             problems,
         };
         for FloatingReport { address, services, holder, problem, .. } in daemon.floating_reports() {
@@ -171,6 +175,7 @@ impl Status {
             let fix = "add the address to its `floating`, or to its label `heddle.floating`";
             status.problems.push(Check::new("service", names.replace(service)).fail(cause, fix));
         }
+        status.problems.extend(crate::reload::file_checks(&status.file));
         status.find_problems(daemon, &names);
         status
     }
@@ -193,13 +198,13 @@ impl Status {
         }
         for peer in daemon.switch().inventory.objects().peers.values() {
             self.problems.extend(address_problem(daemon, peer));
-            if let Some(fault) = daemon.switch().tunnel_fault(peer.id) {
+            if let Some(fault) = daemon.switch().tunnels.tunnel_fault(peer.id) {
                 let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
                 self.problems
                     .push(Check::new("tunnel", &peer.spec.name).fail(fault.to_string(), fix));
             }
         }
-        for problem in daemon.switch().link_problems() {
+        for problem in daemon.switch().problems() {
             let check = Check::new(problem.kind, problem.name);
             self.problems.push(check.fail(problem.problem, problem.fix));
         }
@@ -216,7 +221,7 @@ impl Status {
         checks.extend(port_checks::endpoints(daemon.switch()));
         checks.extend(lan_checks::address_conflicts(daemon.switch().inventory.objects()));
         checks.extend(lan_checks::services(daemon));
-        checks.extend(daemon.switch().unchecked_backends().into_iter().map(|(service, peer)| {
+        checks.extend(daemon.switch().services.unchecked_backends().into_iter().map(|(service, peer)| {
             let cause = format!(
                 "its backends on {peer} count as up, since that host reports no health check"
             );
@@ -228,6 +233,7 @@ impl Status {
         checks.extend(lan_checks::full_table(daemon.switch()));
         checks.extend(dhcp_checks::all(daemon));
         checks.extend(port_checks::oversized(daemon.switch()));
+        checks.extend(port_checks::unlisted(daemon.switch()));
         checks.extend(skipped_objects(daemon));
         for mut check in checks.into_iter().filter(Check::is_problem) {
             check.rename(|text| names.replace(text));

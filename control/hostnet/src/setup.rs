@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use config::{Firewall, GatewayMode};
+use config::Firewall;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
@@ -16,8 +16,6 @@ use crate::{Forward, NetworkDevice};
 pub struct HostSetup {
     /// The name of the shared link's TAP device. heddle's nftables table has the same name.
     pub device: String,
-    /// The host's MAC address on the shared link.
-    pub mac: MacAddr,
     /// heddle's MAC address on the shared link.
     pub heddle_mac: MacAddr,
     /// The link's addresses for each IP version in use.
@@ -149,20 +147,6 @@ impl HostSetup {
         self.forwards.iter().map(|forward| &forward.publication)
     }
 
-    /// Whether heddle's own rules drop every new connection that the host would forward from the
-    /// device `input` to this address of a network.
-    pub fn is_closed_to(&self, input: &str, address: IpAddr) -> bool {
-        let is_closed = |device: &NetworkDevice| {
-            device.name != input
-                && device.network.mode(address.is_ipv4()) == GatewayMode::Nat
-                && device.network.direct_inputs().next().is_none()
-        };
-        let mut subnets = self.closed_ports.iter().flat_map(|port| &port.subnets);
-        self.firewall != Firewall::Off
-            && (self.device_of(address).is_some_and(is_closed)
-                || subnets.any(|subnet| subnet.contains(&address)))
-    }
-
     /// Whether `address` is one of the floating addresses.
     pub fn is_floating(&self, address: IpAddr) -> bool {
         self.floating.iter().any(|floating| floating.address == address)
@@ -171,7 +155,6 @@ impl HostSetup {
     /// Whether both need the same devices, addresses and routes.
     pub(crate) fn has_same_links(&self, other: &Self) -> bool {
         self.device == other.device
-            && self.mac == other.mac
             && self.transits == other.transits
             && self.subnets == other.subnets
             && self.bridged == other.bridged

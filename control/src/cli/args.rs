@@ -143,13 +143,26 @@ pub(super) enum Command {
     /// delays traffic: frames that do not fit in the buffer are counted in the file's statistics.
     /// Only one capture can run at a time.
     Capture(Capture),
-    /// Reload the configuration file. Unchanged objects lose no packets.
+    /// Reload the configuration file, or preview that.
     ///
-    /// An invalid file is reported as by `heddle check` and changes nothing.
-    Reload {
-        /// Print the changes as JSON.
+    /// Unchanged objects lose no packets.
+    ///
+    /// Prints each object that is added (+), changed (~), replaced (-/+) or removed (-), with its
+    /// keys and what the change costs (!). An invalid file is reported as by `heddle check` and
+    /// changes nothing. Nor does a file that would disconnect an object created at run time.
+    Reload(super::reload::Options),
+    /// Keep the configuration of `heddle reload --confirm`.
+    Confirm,
+    /// Print the running file, with the objects that commands have created.
+    ///
+    /// Each gets a table, with the addresses and ports that heddle has allocated for it. The result
+    /// is a whole configuration file, for version control or a new machine. If this host loads it,
+    /// the file adopts those objects without an interruption. The last comments list what only a
+    /// cluster's backup or a container engine can restore.
+    Export {
+        /// Print it even if a health check sends a payload or a query string.
         #[arg(long)]
-        json: bool,
+        secrets: bool,
     },
     /// Take this host out of service, and wait for its connections.
     ///

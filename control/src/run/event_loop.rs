@@ -26,7 +26,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, 
 use super::api_server::ApiServer;
 use super::cni::{self, CniConfig};
 use super::docker::DockerTasks;
-use super::pacing::{Pacing, RECONCILE_INTERVAL};
+use super::pacing::Pacing;
 use super::{RunError, spoofing};
 
 /// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
@@ -122,11 +122,10 @@ impl EventLoop {
     async fn handle_events(&mut self) -> Result<ShutdownMode, SwitchError> {
         let daemon = Rc::clone(&self.api.daemon);
         let shutdown = daemon.borrow().shutdown_signal();
-        let mut reconcile = timer(RECONCILE_INTERVAL);
         let mut housekeeping = timer(HOUSEKEEPING_INTERVAL);
         let igmp_reports = daemon.borrow().switch().plane.multicast_signal();
         let mut snooped_at = Instant::now();
-        let health_results = daemon.borrow().switch().health_signal();
+        let health_results = daemon.borrow().switch().services.health_signal();
         let probe_signal = daemon.borrow().switch().plane.reachability_signal();
         let guest_signal = daemon.borrow().switch().plane.guest_signal();
         let saturation_signal = daemon.borrow().switch().plane.saturation_signal();
@@ -139,14 +138,14 @@ impl EventLoop {
                 daemon.borrow_mut().resign();
                 return Ok(mode);
             }
-            let is_idle =
-                pacing.is_idle(daemon.borrow().switch()) && !daemon.borrow().has_failover();
+            let pass_due = pacing.next_pass(&daemon.borrow()).map(Instant::from_std);
             // Fetch the path MTU prober in every iteration, because an underlay change replaces it.
-            let prober = daemon.borrow().switch().prober().cloned();
+            let prober = daemon.borrow().switch().tunnels.prober().cloned();
             let probe_due = daemon.borrow().next_reachability_probe();
             let guest_due = daemon.borrow().next_guest_timer();
             let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
             let election_due = daemon.borrow().next_election_step().map(Instant::from_std);
+            let rollback_due = daemon.borrow().next_rollback().map(Instant::from_std);
             tokio::select! {
                 mode = shutdown.requested(), if stop.is_none() => {
                     if mode == ShutdownMode::Failed {
@@ -161,11 +160,16 @@ impl EventLoop {
                 () = sleep_until(election_due.unwrap_or(snooped_at)), if election_due.is_some() => {
                     daemon.borrow_mut().maintain_lans()?;
                 }
-                _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon)))),
-                () = pacing.change_signal.notified() => pacing.postpone_idle(),
-                _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().reconcile_devices()?,
+                _ = self.signals.hangup.recv() => drop(spawn_local(log_reload_error(graceful::reload(&daemon, None)))),
+                () = sleep_until(rollback_due.unwrap_or(snooped_at)), if rollback_due.is_some() && stop.is_none() => {
+                    drop(spawn_local(log_rollback_error(graceful::roll_back(&daemon))));
+                }
+                () = pacing.change_signal.notified() => pacing.note_change(),
+                () = sleep_until(pass_due.unwrap_or(snooped_at)), if pass_due.is_some() => {
+                    pacing.run_pass(&mut daemon.borrow_mut())?;
+                }
                 _ = housekeeping.tick() => {
-                    do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;
+                    do_housekeeping(&mut daemon.borrow_mut(), &mut pacing)?;
                     self.cni.iter_mut().for_each(|cni| cni.reconcile(&daemon.borrow()));
                 }
                 event = next_path_event(prober) => daemon.borrow_mut().switch_mut().handle_path_event(event)?,
@@ -243,6 +247,12 @@ async fn log_reload_error(reload: graceful::Pending<Reloaded>) {
     }
 }
 
+async fn log_rollback_error(rollback: graceful::Pending<()>) {
+    if let Ok(Some(Err(error))) = rollback.await {
+        tracing::error!("cannot roll the unconfirmed reload back, and will try again: {error}");
+    }
+}
+
 async fn next_path_event(prober: Option<Rc<Prober>>) -> pmtu::Event {
     match prober {
         Some(prober) => prober.next_event().await,
@@ -273,11 +283,9 @@ fn serve_sessions(daemon: &mut Daemon, readiness: &pipe::Receiver) -> Result<(),
     readiness.try_io(serve).unwrap_or(Ok(()))
 }
 
-fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
+fn do_housekeeping(daemon: &mut Daemon, pacing: &mut Pacing) -> Result<(), SwitchError> {
     feed_watchdog();
-    if is_idle {
-        daemon.reconcile_devices()?;
-    }
+    pacing.run_pass_if_idle(daemon)?;
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }
@@ -286,7 +294,7 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
     daemon.maintain_guests();
     daemon.maintain_cluster();
     daemon.report_node_info();
-    if daemon.switch().has_sent_to_peers() {
+    if daemon.switch().tunnels.has_sent_to_peers() {
         daemon.report_usage();
         daemon.record_busy_peers();
     }

@@ -20,15 +20,16 @@ pub use hostnet::FloatingAddress;
 use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, HostSetup};
 use ipnet::IpNet;
+use model::check::Warning;
 use model::device_location::DeviceLocation;
 use model::objects::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 
 use crate::adjacency::PeerPaths;
 use crate::host_routes::HostRoutes;
-use crate::part::{Context, Part, Phase, Transition};
+use crate::part::{Context, Part, Pass, Phase, Step, Transition, View};
 use crate::plane::{Device, Plane, Port, Ports, PublishedPort};
-use crate::{Switch, SwitchError, compile};
+use crate::{SwitchError, compile};
 pub use networks::may_have_backends;
 
 /// How often to check whether published ports that still have kernel connections can be redirected
@@ -42,15 +43,15 @@ pub struct HostNetwork {
     /// applied.
     pub settings: Outside,
     /// `host.route_swarm_subnets`. Once a plan is applied, change it with
-    /// [`Switch::route_swarm_subnets`].
+    /// [`crate::Switch::route_swarm_subnets`].
     pub routes_swarm_subnets: bool,
     /// `host.last_drop_is_policy`. A new value takes effect when the host's rules are applied next.
     pub last_drop_is_policy: bool,
     /// Whether the previous process's rules stay in place, if it left any: see
-    /// [`Switch::keep_host_rules`].
+    /// [`crate::Switch::keep_host_rules`].
     pub(crate) keeps_previous_rules: bool,
     pub(crate) host: Host,
-    floating: Vec<FloatingAddress>,
+    pub(crate) floating: Vec<FloatingAddress>,
     /// Which of heddle's devices were open at the last update, to detect changes.
     devices: HostDevices,
     next_xdp_port_check: Option<Instant>,
@@ -195,43 +196,30 @@ impl Part for HostNetwork {
         }
         Ok(())
     }
-}
 
-impl Switch {
-    /// Reapplies the host's rules and routes for egress and published ports.
-    pub fn reapply_host_rules(&mut self) {
-        self.host_network.keeps_previous_rules = false;
-        self.update_host(|host| host.apply());
-        self.host_network.reapply();
+    fn reconcile(
+        &mut self,
+        step: Step,
+        _: &mut Pass,
+        context: &mut Context<'_>,
+    ) -> Result<(), SwitchError> {
+        if step == Step::Settle { self.updater(context).maintain() } else { Ok(()) }
     }
 
-    /// Leaves the previous process's rules in the host's kernel until
-    /// [`Switch::replace_host_rules`]. They have the published ports of other hosts' services, at
-    /// which the kernel would refuse connections if the rules were replaced before those services
-    /// are known.
-    pub fn keep_host_rules(&mut self) {
-        self.host_network.keeps_previous_rules = true;
+    fn deadline(&self, _: Instant, _: View<'_>) -> Option<Instant> {
+        self.next_xdp_port_check
     }
 
-    /// Ends [`Switch::keep_host_rules`], if that is in effect.
-    pub fn replace_host_rules(&mut self) {
-        if std::mem::take(&mut self.host_network.keeps_previous_rules) {
-            self.update_host(|host| host.apply());
-        }
-    }
-
-    /// Applies a new value of `host.route_swarm_subnets`.
-    pub fn route_swarm_subnets(&mut self, is_enabled: bool) {
-        self.host_network.routes_swarm_subnets = is_enabled;
-        self.update_host(|host| {
-            host.update_proxy(host.model);
-            host.apply();
-        });
-    }
-
-    fn update_host<T>(&mut self, update: impl FnOnce(&mut HostUpdater<'_>) -> T) -> T {
-        let (parts, mut context) = self.split();
-        update(&mut parts.host.updater(&mut context))
+    fn problems(&self, _: View<'_>) -> Vec<Warning> {
+        let to_warning = |(step, error)| {
+            Warning::new(
+                "host",
+                "network",
+                format!("cannot {step}: {error}"),
+                "run `heddle doctor`",
+            )
+        };
+        self.host.failures().map(to_warning).collect()
     }
 }
 
@@ -293,7 +281,7 @@ impl HostUpdater<'_> {
     }
 
     /// Applies the current model to the host's kernel.
-    fn apply(&mut self) {
+    pub(crate) fn apply(&mut self) {
         if self.host_network.keeps_previous_rules && self.is_shared_link_adopted() {
             return;
         }
@@ -316,8 +304,14 @@ impl HostUpdater<'_> {
         self.host_network.apply(model, setup, has_devices);
     }
 
+    /// Like [`Self::apply`], after a change of the ports that the proxy serves.
+    pub(crate) fn apply_with_proxy(&mut self) {
+        self.update_proxy(self.model);
+        self.apply();
+    }
+
     /// Reacts to changes of the host's routes, local programs' ports and heddle's devices.
-    pub(crate) fn maintain(&mut self) -> Result<(), SwitchError> {
+    fn maintain(&mut self) -> Result<(), SwitchError> {
         let now = Instant::now();
         let model = self.model;
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(model);

@@ -3,8 +3,8 @@
 //! [`plane`] starts the other threads: the workers, the host stack, DNS and the proxy for published
 //! ports.
 //!
-//! Six parts own the switch's state. Each takes a plan in the phases of `part`, in the order that
-//! `apply` states.
+//! Six parts own the switch's state. Each takes a plan in the phases of `part`, and follows the
+//! kernel in its steps, in the order that `apply` states.
 //!
 //! | part | state |
 //! |---|---|
@@ -17,12 +17,14 @@
 //!
 //! | other module | contents |
 //! |---|---|
-//! | `reconcile`, [`underlay_link`] | periodic maintenance, and changes of the host's devices |
+//! | [`underlay_link`] | the underlay's MTU and addresses, as an input of the plan |
+//! | `commands`, `queries` | the other methods of [`Switch`]. No part has any |
 //! | `lifecycle` | the readiness gate, a hot restart, and `heddle stop --detach` |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`adjacency`], [`sa`], [`nat_traversal`], `host_routes` | the compiler's input beside the model: next hops, ESP SAs, NAT mappings, the host's routes |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, ports, XDP attach |
 //! | [`underlay_choice`] | the underlay's device, if the configuration names none |
+//! | `drift` | what other programs have changed on heddle's devices, and how it is undone |
 //! | `lasting_table` | nftables tables that hold while heddle is down, and from the boot on |
 //! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //!
@@ -32,9 +34,12 @@
 pub mod access;
 pub mod adjacency;
 mod apply;
+mod commands;
 pub mod compile;
+pub mod connected_lans;
 pub mod cores;
 mod devices;
+mod drift;
 mod error;
 mod host_addresses;
 pub mod host_network;
@@ -46,7 +51,7 @@ mod lower_devices;
 pub mod nat_traversal;
 mod part;
 pub mod plane;
-mod reconcile;
+mod queries;
 pub mod sa;
 mod services;
 mod shared_ports;
@@ -60,11 +65,11 @@ pub use cores::count_workers;
 pub use devices::isolation;
 pub use error::SwitchError;
 pub use host_addresses::HostAddress;
-pub use lans::{dropping, duplicates, init_state as init_lan_state, loops};
+pub use lans::{Lans, dropping, duplicates, init_state as init_lan_state, loops};
 pub use services::{
-    AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, recount_backends,
+    AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, Services, recount_backends,
 };
-pub use tunnels::keepalive;
+pub use tunnels::{Tunnels, keepalive};
 
 use std::path::Path;
 use std::sync::Arc;
@@ -82,13 +87,10 @@ use adjacency::PeerPaths;
 use devices::Devices;
 use host_network::HostNetwork;
 use isolation::Exposure;
-use lans::Lans;
-use part::Context;
+use part::{Context, Part, View};
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
-use services::Services;
 use spoofing::Spoofing;
-use tunnels::Tunnels;
 use underlay_link::look_at;
 
 /// The control thread's state of the running switch.
@@ -106,11 +108,15 @@ pub struct Switch {
     pub host_network: HostNetwork,
     /// Endpoints whose packets anti-spoofing drops.
     pub spoofing: Spoofing,
-    access: AccessControl,
+    /// Access control and the connection log.
+    pub access: AccessControl,
+    /// What is behind the ports.
+    pub lans: Lans,
+    /// The paths to the peers.
+    pub tunnels: Tunnels,
+    /// The health of backends.
+    pub services: Services,
     devices: Devices,
-    lans: Lans,
-    tunnels: Tunnels,
-    services: Services,
     paths: PeerPaths,
     process: Process,
 }
@@ -257,6 +263,31 @@ impl Switch {
     /// The names of the ports of kind `device` whose frames can reach the host's stack, and why.
     pub fn exposed_ports(&self) -> impl Iterator<Item = (&str, &Exposure)> {
         self.devices.isolation.exposures()
+    }
+
+    /// Handles the requests on the ports' sessions. Returns false if there were none, after which
+    /// the caller waits for [more](crate::plane::Plane::session_readiness).
+    pub fn serve_sessions(&mut self) -> Result<bool, SwitchError> {
+        let had_requests = self.ports.serve_sessions(&self.plane)?;
+        if self.plane.mac_table.has_pending_flush() {
+            self.plane.sweep()?;
+        }
+        Ok(had_requests)
+    }
+
+    /// Adds readers to a saturated veth. Call it after each
+    /// [signal](crate::plane::Plane::saturation_signal).
+    pub fn rebalance_readers(&mut self) -> Result<(), SwitchError> {
+        Ok(self.ports.rebalance_readers(&self.plane, self.inventory.objects())?)
+    }
+
+    fn parts(&self) -> [&dyn Part; 6] {
+        [&self.access, &self.devices, &self.lans, &self.host_network, &self.tunnels, &self.services]
+    }
+
+    fn view(&self) -> View<'_> {
+        let Self { plane, ports, paths, .. } = self;
+        View { model: self.inventory.objects(), plane, ports, paths, instance: self.instance() }
     }
 
     /// Borrows the parts, and the state that they share.

@@ -1,8 +1,10 @@
 //! Descriptions of configuration tables and keys, independent of their Rust types. Error messages,
 //! the JSON schema, `heddle.toml(5)` and the manual's key tables are generated from them.
 
+pub(crate) mod changes;
 pub(crate) mod shape;
 mod suggest;
+mod table_text;
 
 use serde_json::{Map, Value, json};
 

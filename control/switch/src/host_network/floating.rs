@@ -4,31 +4,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use config::service::{FloatingPorts, Listener};
-use hostnet::{FloatingAddress, Forward, HostSetup};
+use hostnet::{Forward, HostSetup};
 use model::objects::Service;
 
 use super::HostNetwork;
-use crate::Switch;
-
-impl Switch {
-    /// Sets the floating addresses on this host's LANs that the cluster has taken.
-    pub fn set_floating_addresses(&mut self, addresses: Vec<FloatingAddress>) {
-        if self.host_network.floating != addresses {
-            self.host_network.floating = addresses;
-            self.update_host(|host| {
-                host.update_proxy(host.model);
-                host.apply();
-            });
-        }
-    }
-}
 
 impl HostNetwork {
     /// Removes the ports of other addresses, and leads those that DNAT cannot serve to the proxy.
     pub(super) fn set_floating(&self, setup: &mut HostSetup) {
         setup.forwards.retain_mut(|forward| {
             if let Some(socket) = self.proxy_socket(forward) {
-                forward.sockets = vec![socket];
+                forward.proxied_to = std::mem::replace(&mut forward.sockets, vec![socket]);
             }
             !forward.is_floating || self.host_address(forward).is_some()
         });

@@ -3,6 +3,7 @@
 
 mod default_route;
 mod ends;
+mod explained;
 mod generated;
 mod hub;
 mod interference;

@@ -13,7 +13,7 @@ use crate::plane::io_backend::{BackendReason, IoBackend, IoBackendError, OpenReq
 use crate::plane::offload::vxlan;
 use crate::plane::port_error::PortError;
 use crate::plane::port_spec::PortSpec;
-use crate::plane::private_netns::PortLinkEvents;
+use crate::plane::private_netns::PortEvents;
 use crate::plane::takeover::InheritedState;
 use crate::plane::{Plane, carrier};
 
@@ -120,7 +120,7 @@ impl Port {
             // working, so there is nothing to do.
             return Ok(());
         }
-        if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
+        if self.must_reopen(&old_spec, &self.spec) {
             if self.open_generation().is_none() {
                 return self.retry(plane);
             }
@@ -136,11 +136,16 @@ impl Port {
         Ok(())
     }
 
-    /// Closes or rebinds the port after changes of its device or namespace.
+    /// Whether a change of the port's spec from `old` to `new` closes its queues.
+    pub(in crate::plane) fn must_reopen(&self, old: &PortSpec, new: &PortSpec) -> bool {
+        old.needs_reopening(new) || must_leave_af_xdp(self, old, new)
+    }
+
+    /// Repairs, closes or rebinds the port after changes of its device or namespace.
     pub(in crate::plane) fn reconcile(
         &mut self,
         plane: &Plane,
-        events: &PortLinkEvents,
+        events: &PortEvents,
     ) -> Result<(), WorkerError> {
         let current_netns = self.spec.netns();
         if let Device::Tap { netns, .. } | Device::Socket { netns, .. } = &self.device {
@@ -154,6 +159,7 @@ impl Port {
         } else if check.has_changed_queues(&self.device) {
             self.rebind(plane, "the queue count of its device has changed")?;
         }
+        self.repair(plane, events);
         if self.has_lost_carrier(plane, events) {
             plane.mac_table.schedule_flush(self.id());
         } else if had_carrier && !self.has_carrier() {
@@ -175,11 +181,12 @@ impl Port {
     }
 
     /// Whether the port is closed, and the next attempt to open it is due.
-    pub(in crate::plane) fn is_due(&self, events: &PortLinkEvents) -> bool {
+    pub(in crate::plane) fn is_due(&self, events: &PortEvents) -> bool {
         let Device::Waiting { netns, tried, missing, .. } = &self.device else { return false };
         let current_netns = self.spec.netns();
-        let link_events = self.spec.host_device().map(|device| device.link_events(events));
-        let may_have_appeared = *missing && link_events.is_some_and(|events| !events.is_empty());
+        let may_have_appeared = *missing
+            && self.spec.host_device().is_some()
+            && !self.spec.events(events).links.is_empty();
         let is_due =
             *netns != current_netns || tried.elapsed() >= RETRY_INTERVAL || may_have_appeared;
         current_netns.is_some() && is_due
@@ -339,14 +346,14 @@ impl Port {
 
 /// Whether a port for which `io = "auto"` chose AF_XDP must be reopened: a card has got its first
 /// veth or TAP to exchange frames with, or an underlay that passes VXLAN to the kernel now needs direct server return.
-fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
+fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec, new_spec: &PortSpec) -> bool {
     let prefers_offload =
         |spec: &PortSpec| spec.frame_match().is_some_and(|frames| frames.prefers_offload());
     let is_auto_xdp =
         |backend: &&IoBackend| backend.is_xdp() && *backend.reason() == BackendReason::Hardware;
-    let has_direct_return = port.spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
+    let has_direct_return = new_spec.tunnels().is_some_and(|tunnels| tunnels.direct_return);
     port.backend().filter(is_auto_xdp).is_some_and(|backend| {
-        prefers_offload(&port.spec) && !prefers_offload(old_spec)
+        prefers_offload(new_spec) && !prefers_offload(old_spec)
             || backend.has_kernel_vxlan() && has_direct_return
     })
 }
