@@ -1,5 +1,5 @@
-//! `heddle fingerprint`: prints the fingerprint that static peers pin, or replaces its key. It needs
-//! no daemon.
+//! `heddle fingerprint`: prints the fingerprint that static peers pin, or replaces its key. It
+//! needs no daemon.
 
 use std::fs;
 use std::path::Path;
