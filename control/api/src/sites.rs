@@ -97,7 +97,7 @@ fn sites(daemon: &Daemon) -> Vec<Site<'_>> {
     let sites = peers.filter_map(|peer| {
         let keys = keys.remove(&PeerId::from(&**peer))?;
         let address = switch.peer_paths().address(peer);
-        let state = match switch.tunnel_fault(peer.id) {
+        let state = match switch.tunnels.tunnel_fault(peer.id) {
             _ if address.is_none() => SiteState::Waiting,
             _ if keys.sending.is_none() => SiteState::NoKeys,
             None => SiteState::Up,

@@ -73,7 +73,7 @@ pub(super) fn receive(
     let lookup = flow.ct_key(from.segment, flow.tuple.source, Target::ToService(vip));
     let client_mac = match find(state, &lookup).filter(|_| !lan.refuses(vip.address)) {
         Some(connection) => {
-            Some(connection.mac).filter(|_| is_passed && tables.has_client_next_hop(&connection))
+            (is_passed && tables.has_client_next_hop(&connection)).then_some(connection.mac)
         }
         None => {
             let client_mac = match flow.protocol() {
