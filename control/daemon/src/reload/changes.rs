@@ -21,7 +21,8 @@ pub(super) fn between(local: &LocalState, planned: &FilePlan) -> Vec<ObjectChang
     let mut changes = Vec::from_iter(settings(local, planned));
     changes.extend(peers(models).chain(networks(models)).chain(ports(models)));
     changes.extend(remotes(models).chain(services(local, models)));
-    add_costs(&mut changes, device_costs(local, planned.model()).chain(new_keys(local, planned)));
+    let of_devices = device_costs(local, planned.model()).chain(new_parents(models));
+    add_costs(&mut changes, of_devices.chain(new_keys(local, planned)));
     // An object can differ only in what heddle has observed, or in the numbers of its tables.
     changes.retain(|it| it.action != Action::Change || !it.keys.is_empty() || !it.costs.is_empty());
     changes.iter_mut().for_each(costs::add_remaining_keys);
@@ -132,6 +133,17 @@ fn device_costs<'m>(local: &'m LocalState, next: &'m Model) -> impl Iterator<Ite
     })
 }
 
+/// The devices that become parents, each under its first network.
+fn new_parents([old, new]: Models<'_>) -> impl Iterator<Item = ObjectCost> {
+    let uplinks = new.uplinks.values().filter(|it| it.has_device());
+    uplinks.filter(|it| !old.uplinks.contains_key(&it.device)).filter_map(|uplink| {
+        let mut networks = new.networks.values().map(|network| &network.spec);
+        let user =
+            networks.find(|it| it.parent.as_ref().is_some_and(|it| it.device == uplink.device))?;
+        Some((ObjectKind::Network, user.name.clone(), costs::of_attachment(&uplink.device)))
+    })
+}
+
 /// The static SAs whose key files have other contents.
 fn new_keys<'m>(local: &'m LocalState, planned: &'m FilePlan) -> impl Iterator<Item = ObjectCost> {
     planned.static_sas.iter().filter_map(|new| {
@@ -142,18 +154,20 @@ fn new_keys<'m>(local: &'m LocalState, planned: &'m FilePlan) -> impl Iterator<I
     })
 }
 
-/// Lists each cost first under its object, which may have no other change.
+/// Lists the costs first under their objects, which may have no other change.
 fn add_costs(changes: &mut Vec<ObjectChange>, costs: impl Iterator<Item = ObjectCost>) {
-    let mut costs = BTreeMap::from_iter(costs.map(|(kind, name, cost)| ((kind, name), cost)));
+    let mut by_object = BTreeMap::<_, Vec<_>>::new();
+    costs.for_each(|(kind, name, cost)| by_object.entry((kind, name)).or_default().push(cost));
     for change in changes.iter_mut() {
-        change.costs.splice(..0, costs.remove(&(change.kind, change.name.clone())));
+        let costs = by_object.remove(&(change.kind, change.name.clone()));
+        change.costs.splice(..0, costs.unwrap_or_default());
     }
-    changes.extend(costs.into_iter().map(|((kind, name), cost)| ObjectChange {
+    changes.extend(by_object.into_iter().map(|((kind, name), costs)| ObjectChange {
         action: Action::Change,
         kind,
         name,
         keys: Vec::new(),
-        costs: vec![cost],
+        costs,
     }));
 }
 

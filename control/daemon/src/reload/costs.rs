@@ -12,8 +12,8 @@ use serde_json::Value;
 use switch::plane::PortEffect;
 
 use super::report::CostKind::{
-    AddressMoved, ConnectionsEnded, DeviceDeleted, DeviceRecreated, DeviceReopened, DeviceTaken,
-    RestartNeeded, RoutesChanged, TrafficAffected,
+    AddressMoved, ConnectionsEnded, DeviceAttached, DeviceDeleted, DeviceRecreated, DeviceReopened,
+    DeviceTaken, RestartNeeded, RoutesChanged, TrafficAffected,
 };
 use super::report::{Action, Cost, ObjectChange, ObjectKind};
 
@@ -32,10 +32,21 @@ pub(super) fn of_device(effect: PortEffect, device: &str) -> Cost {
     }
 }
 
+pub(super) fn of_attachment(device: &str) -> Cost {
+    DeviceAttached.with(format!("heddle attaches to {device}, which resets the link of some cards"))
+}
+
 /// `needs_restart` has keys such as `host.memory`.
 pub(super) fn of_settings(change: &ObjectChange, needs_restart: &[String]) -> Vec<Cost> {
-    if change.action == Action::Remove {
-        return vec![ConnectionsEnded.with("the connections that use it end")];
+    match (change.action, change.kind) {
+        (Action::Remove, _) => {
+            return vec![ConnectionsEnded.with("the connections that use it end")];
+        }
+        (Action::Add, ObjectKind::Underlay) => return vec![of_attachment("its device")],
+        (Action::Add, _) => {
+            return vec![TrafficAffected.with("packets are lost until the peer has it too")];
+        }
+        _ => {}
     }
     let keys = change.keys.iter().map(|it| format!("{}.{}", change.kind, it.key));
     let keys = keys.filter(|key| needs_restart.contains(key));

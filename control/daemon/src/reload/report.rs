@@ -104,6 +104,8 @@ pub enum CostKind {
     DeviceRecreated,
     /// A device stays, and loses packets while its queues are reopened.
     DeviceReopened,
+    /// A card becomes a parent or the underlay's device. With AF_XDP, some drivers reset its link.
+    DeviceAttached,
     /// An existing device becomes a port, and no longer passes packets to its own network stack.
     DeviceTaken,
     /// An IP or MAC address is given up.

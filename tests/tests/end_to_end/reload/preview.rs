@@ -53,7 +53,7 @@ fn a_preview_prints_what_the_reload_prints_and_exits_by_its_result() {
 }
 
 #[test]
-fn a_preview_names_the_shared_devices_that_are_reopened() {
+fn a_preview_names_the_cards_that_are_attached_taken_or_reopened() {
     let mut site = Site::new();
     site.host.sh("ip link add eth1 up type veth peer name far; ip link set far up");
     let file = |port: u16, keys: &str| {
@@ -61,7 +61,14 @@ fn a_preview_names_the_shared_devices_that_are_reopened() {
             "[underlay]\ndevice = 'eth0'\nvxlan_port = {port}\n{NETWORK}parent = 'eth1'\n{keys}"
         )
     };
-    site.start(&file(4789, ""));
+    site.start("");
+    let card = "[[port]]\nname = 'card'\nnetwork = 'web'\nkind = 'device'\ndevice = 'far'\n";
+    site.write(&file(4789, card));
+    let costs = Vec::from_iter(site.preview().iter().map(|it| it["costs"][0]["kind"].clone()));
+    assert_eq!(costs, ["device_attached", "device_attached", "device_taken"]);
+
+    site.write(&file(4789, ""));
+    site.client.run("reload");
     site.write(&file(4790, "anti_spoof = false"));
     let reopened =
         site.preview().into_iter().filter(|it| it["costs"][0]["kind"] == "device_reopened");

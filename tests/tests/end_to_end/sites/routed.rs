@@ -114,7 +114,8 @@ fn the_peers_subnets_are_unreachable_while_heddle_is_down() {
     let routes = |internet: &Internet| internet.sites[1].host.sh("ip route; ip -6 route");
     assert!(!routes(&internet).contains("192.168.0.0/16"));
 
-    internet.reload(1, &file.replace("\"192.168.0.0/16\"", "\"10.2.0.0/24\", \"10.1.0.0/24\""));
+    // A reload would refuse the host's own LAN.
+    internet.start(1, &file.replace("\"192.168.0.0/16\"", "\"10.2.0.0/24\", \"10.1.0.0/24\""));
     assert_contains_all(
         &internet.problems(1),
         &["another route to a peer's 10.2.0.0/24", "the tunnel's own packets"],
