@@ -136,6 +136,9 @@ impl Daemon {
         let reason = match kind::origin_of(model, object) {
             Some(Origin::File) => return,
             None => "is skipped: see `heddle status`".to_owned(),
+            Some(_) if let Some(key) = table::api_key(object) => {
+                format!("also has `{key}`, which only the API takes")
+            }
             Some(_) => match parts.missing_reference(object) {
                 Some((kind, name)) => {
                     format!("needs the {kind} {}: create it again after that", self.user_name(name))

@@ -3,18 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::{
-    Configuration, Family, NetworkConfig, PeerConfig, PortConfig, Remote, Schema, Selectors,
-    ServiceConfig,
+    Configuration, Family, NetworkConfig, PeerConfig, PortConfig, Remote, Schema, ServiceConfig,
 };
 use model::Stored;
 use model::objects::Model;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::kind::{self, Kind};
 use crate::reconcile::ObjectMap;
 
 pub(super) fn schema(kind: Kind) -> &'static Schema {
     if kind == Kind::Endpoint { &config::PORT } else { kind.schema() }
+}
+
+/// A key of an object that only the API has, such as an endpoint's `selectors`.
+pub(super) fn api_key(object: &Stored) -> Option<&str> {
+    let kind = Kind::of_object(object);
+    let keys = object.body().as_object()?.iter().filter(|(_, value)| !is_empty(value));
+    keys.map(|(key, _)| &**key).find(|key| kind.schema().has(key) && !schema(kind).has(key))
 }
 
 /// An object's body, with what heddle has allocated for it, so that it gets the same on another
@@ -84,10 +90,6 @@ fn pin_endpoint(body: &mut Value, applied: &Value) {
     // A guest's default depends on its host and its history, and its hypervisor has it already.
     if port.is_guest && !port.is_movable() {
         body["mac"] = applied["mac"].clone();
-    }
-    // A file lists the selectors among the aliases.
-    if body.as_object_mut().and_then(|keys| keys.remove(Selectors::KEY)).is_some() {
-        body["aliases"] = json!([&port.aliases[..], port.selectors.as_slice()].concat());
     }
 }
 

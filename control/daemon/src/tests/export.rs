@@ -12,11 +12,10 @@ fn with_objects() -> TestDaemon {
     // A new machine would give the next endpoint this one's addresses.
     node.add(Kind::Endpoint, memory_endpoint("app", "gone"));
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
-    let mut selected = memory_endpoint("app", "a");
-    (selected["selectors"], selected["aliases"]) = (json!(["web.app._label"]), json!("www"));
-    selected["address"] = json!("fd00:7::67");
-    selected["limits"] = json!({ "egress": { "rate": "10Mbps" } });
-    node.add(Kind::Endpoint, selected);
+    let mut limited = memory_endpoint("app", "a");
+    (limited["address"], limited["aliases"]) = (json!("fd00:7::67"), json!("www"));
+    limited["limits"] = json!({ "egress": { "rate": "10Mbps" } });
+    node.add(Kind::Endpoint, limited);
     node.add(Kind::Endpoint, memory_endpoint("web", "b"));
     let (ports, health) =
         (json!([80, { "target": 53 }]), json!({ "check": "http", "path": "/\"" }));
@@ -107,10 +106,15 @@ fn comments_list_what_only_an_engine_restores_and_are_not_repeated() {
     container["aliases"] = json!(["db"]);
     node.add(Kind::Endpoint, container);
     node.add(Kind::Endpoint, memory_endpoint(network, "mine"));
+    let mut labelled = memory_endpoint("web", "labelled");
+    labelled["selectors"] = json!(["sesame.key._label"]);
+    node.add(Kind::Endpoint, labelled);
     let export = node.daemon.export();
-    assert_eq!((export.omitted, &export.problems), (3, &vec![]));
+    assert_eq!((export.omitted, &export.problems), (4, &vec![]));
+    assert!(!export.toml.contains("sesame"), "a label may be a secret");
     for part in [
         "Docker restores these, from its own networks, containers and services:\n#   network shop\\n[x]\n",
+        "# The endpoint labelled also has `selectors`, which only the API takes.\n",
         "Podman restores these, when it starts its containers:\n#   endpoint db\n",
         "# The endpoint mine needs the network shop\\n[x]: create it again after that.\n#   [[port]]\n",
     ] {
