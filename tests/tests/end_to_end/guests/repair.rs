@@ -97,7 +97,8 @@ fn devices_that_were_renamed_while_heddle_was_down_are_adopted() {
     let testbed = Testbed::empty();
     let (mut hosts, container) = with_host_port(&testbed);
     let _guest = hosts.add_guest(0, 11);
-    let names = ["mgmt", "hdv-vm11", "br-hd-vms", "heddle-out"];
+    hosts.on(0).run("network create web --subnet 10.0.8.0/24");
+    let names = ["mgmt", "hdv-vm11", "br-hd-web", "heddle-out"];
     let indices = |host: &Container| names.map(|name| host.link(name).unwrap().index);
     let original = indices(&hosts.hosts[0]);
     hosts.kill(0);
