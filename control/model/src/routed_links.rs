@@ -85,7 +85,8 @@ impl RoutedLink {
 
     fn longest_route(&self, address: IpAddr) -> Option<(u8, &LinkPeer)> {
         // Of equal prefixes, the first peer's counts.
-        let routes = self.peers.iter().rev().flat_map(|peer| peer.routes().map(move |it| (it.0, peer)));
+        let routes =
+            self.peers.iter().rev().flat_map(|peer| peer.routes().map(move |it| (it.0, peer)));
         let matches = routes.filter(|(prefix, _)| prefix.contains(&address));
         matches.map(|(prefix, peer)| (prefix.prefix_len(), peer)).max_by_key(|(length, _)| *length)
     }

@@ -76,7 +76,7 @@ fn guests_tap_is_restored_after_each_change() {
     let (host, client) = (&hosts.hosts[0], hosts.on(0));
     let [guest, _server] = [11, 12].map(|number| hosts.add_guest(0, number));
     let server = (address(12), ECHO_PORT);
-    let mut stream = client.wait_until_offloaded(open_when_reachable(&*guest, server));
+    let mut stream = client.wait_until_offloaded(open_when_reachable(&guest, server));
     let original = settings(host, "hdv-vm11");
     assert!(original.as_ref().unwrap().ends_with(" 2\n"), "offload and isolation: {original:?}");
     for change in [

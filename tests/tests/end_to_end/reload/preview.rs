@@ -15,6 +15,9 @@ fn link(subnets: &str) -> String {
     )
 }
 
+/// Gives the table of an object by its number and its variant.
+type TableOf<'a> = &'a dyn Fn(usize, usize) -> String;
+
 #[test]
 fn a_preview_prints_what_the_reload_prints_and_exits_by_its_result() {
     let mut site = Site::new();
@@ -136,7 +139,7 @@ fn previews_of_many_services_and_peers_equal_their_reloads() {
     let peer = |n: usize, variant: usize| {
         format!("[[peer]]\nname = 'p{n}'\naddress = '172.{variant}.{}.{}'\n", n / 200, 1 + n % 200)
     };
-    let kinds: [(&str, usize, &dyn Fn(usize, usize) -> String); 2] =
+    let kinds: [(&str, usize, TableOf<'_>); 2] =
         [("services", short_or_full(67, 1000), &service), ("peers", short_or_full(67, 500), &peer)];
     for (kind, count, table) in kinds {
         for (edit, edited) in

@@ -64,6 +64,9 @@ fn a_default_route_into_the_link_leaves_the_underlay_on_the_uplink() {
 #[test]
 fn two_halves_of_all_addresses_leave_only_the_tunnel_and_the_attached_subnets() {
     let (mut internet, file) = start_with("\"0.0.0.0/1\", \"128.0.0.0/1\", \"::/1\", \"8000::/1\"");
+    // `status` names a subnet of which the peer offers no part.
+    let offered = "\"fd00:1::/64\", \"2001:db8:77::/64\"";
+    internet.reload(SERVER, &internet.star_config(SERVER).replace("\"fd00:1::/64\"", offered));
     let conversations = Conversations::open(&internet, OFFICE, SERVER);
     let check = |office: &Site| {
         conversations.send();
@@ -75,7 +78,7 @@ fn two_halves_of_all_addresses_leave_only_the_tunnel_and_the_attached_subnets() 
         office.gateways.into_iter().for_each(|router| office.host.wait_for_ping(router));
     };
     check(&internet.sites[OFFICE]);
-    assert_eq!(internet.problems(OFFICE), "[]");
+    wait_for_eq("the problems", &"[]".to_owned(), || internet.problems(OFFICE));
     internet.sites[OFFICE].boot();
     check(&internet.sites[OFFICE]);
     internet.sites[OFFICE].host.sh("ip route add 10.1.0.2 via 10.2.0.1");

@@ -42,7 +42,8 @@ fn start_behind_nat(plan: Plan, server_config: Edit) -> Testbed<Overlay> {
     testbed.stop(SERVER, Exit::Stopped);
     set_nat(&testbed, 101, 20_000);
     testbed.launch_edited(SERVER, server_config);
-    testbed.launch(OFFICE);
+    // Only a keepalive shows the new mapping of an idle office, and the default outlasts a wait.
+    testbed.launch_edited(OFFICE, |toml| toml.replace("[host]\n", "[host]\nkeepalive = \"2s\"\n"));
     testbed.wait_for_ping([SERVER, OFFICE]);
     testbed
 }
