@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use config::{Firewall, GatewayMode};
 
 use crate::firewall::Flow;
+use crate::ruleset::listed_networks;
 use crate::{Forward, HostSetup, NetworkDevice};
 
 impl HostSetup {
@@ -15,6 +16,7 @@ impl HostSetup {
         let closed_ports = self.closed_ports.iter().flat_map(|port| &port.subnets);
         let mut subnets = closed_ports.chain(self.subnets.iter().map(|subnet| &subnet.prefix));
         let is_closed = match self.device_of(address) {
+            _ if self.lists(input, address) => false,
             Some(device) if device.name == input => device.is_isolated && !device.is_bridge,
             Some(device) => self.is_internal(input) || !self.admits(device, input, flow),
             None => self.is_internal(input) || subnets.any(|subnet| subnet.contains(&address)),
@@ -43,11 +45,11 @@ impl HostSetup {
         gateway.filter(|_| !is_identified).map_or(client, ipnet::IpNet::addr)
     }
 
-    /// The source of a packet from one of heddle's devices that is routed to `destination`. `own`
+    /// The source of a packet between two of heddle's devices that is routed to `destination`. `own`
     /// is the address of the output device.
     pub fn source_after_routing(
         &self,
-        input: &str,
+        [input, output]: [&str; 2],
         source: IpAddr,
         destination: IpAddr,
         own: Option<IpAddr>,
@@ -56,13 +58,18 @@ impl HostSetup {
         let is_to_network = self.device_of(destination).is_some();
         let from = self.on_link().find(|device| device.name == input && device.contains(source));
         let translated = match from.map(|device| &device.network) {
-            _ if self.firewall == Firewall::Off => None,
+            _ if self.firewall == Firewall::Off || self.lists(output, source) => None,
             Some(network) if !network.translates(is_v4) => None,
             Some(network) if !is_to_network => network.snat_address(is_v4).or(own),
             Some(network) => own.filter(|_| network.mode(is_v4) == GatewayMode::Unfiltered),
             None => own.filter(|_| input == self.device && !is_to_network),
         };
         translated.unwrap_or(source)
+    }
+
+    /// Whether `device` is a routed link that lists this address of a network.
+    fn lists(&self, device: &str, address: IpAddr) -> bool {
+        listed_networks(self).any(|(link, subnet)| link == device && subnet.contains(&address))
     }
 
     fn admits(&self, device: &NetworkDevice, input: &str, flow: &Flow) -> bool {

@@ -86,7 +86,7 @@ fn ports(models @ [old, new]: Models<'_>) -> impl Iterator<Item = ObjectChange> 
         if matches!(ports, [Some(old), Some(new)] if old.id != new.id) {
             change.action = Action::Replace;
         }
-        ObjectChange { costs: costs::of_port(ports), ..change }
+        ObjectChange { costs: costs::of_port(ports, models[1]), ..change }
     })
 }
 

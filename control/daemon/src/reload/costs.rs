@@ -7,7 +7,7 @@ use config::service::{Backend, State};
 use config::{KeyChange, PortDevice};
 use ipnet::IpNet;
 use model::Remote;
-use model::objects::{Endpoint, Network, Peer, Service};
+use model::objects::{Endpoint, Model, Network, Peer, Service};
 use serde_json::Value;
 use switch::plane::PortEffect;
 
@@ -76,12 +76,14 @@ pub(super) fn of_network(networks: Versions<'_, Network>) -> Vec<Cost> {
     lost.map(|it| AddressMoved.with(format!("its gateway gives up {it}"))).collect()
 }
 
-pub(super) fn of_port([old, new]: Versions<'_, Endpoint>) -> Vec<Cost> {
+/// `model` is the new one. A guest's TAP is no device that heddle takes.
+pub(super) fn of_port([old, new]: Versions<'_, Endpoint>, model: &Model) -> Vec<Cost> {
     let Some(new) = new else { return Vec::new() };
     let mut costs = old.map_or_else(Vec::new, |old| {
         lost_addresses([&old.addresses, &new.addresses], missing(&[old.mac], &[new.mac]))
     });
     if let PortDevice::Existing { name, .. } = &new.spec.device
+        && model.is_device_port(new)
         && old.is_none_or(|old| old.spec.device.name() != Some(name))
     {
         costs.push(DeviceTaken.with(format!("{name} no longer serves its own addresses")));

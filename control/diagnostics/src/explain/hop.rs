@@ -180,7 +180,12 @@ impl HostKernel<'_> {
         if let Input::Heddle(input) = transit.input {
             let own = linked
                 .map_or_else(|| self.gateway_for(to.ip()), |(link, _)| link.source_for(to.ip()));
-            source.set_ip(self.setup.source_after_routing(input, source.ip(), to.ip(), own));
+            source.set_ip(self.setup.source_after_routing(
+                [input, outlet.device],
+                source.ip(),
+                to.ip(),
+                own,
+            ));
         }
         if let Some((link, _)) = linked
             && transit.device() != Some(link.device())

@@ -41,7 +41,7 @@ pub(super) fn exits(setup: &HostSetup) -> impl Iterator<Item = &SiteLink> {
 }
 
 /// The listed subnets inside networks, each after the name of its link's device.
-fn listed_networks(setup: &HostSetup) -> impl Iterator<Item = (&str, IpNet)> {
+pub(crate) fn listed_networks(setup: &HostSetup) -> impl Iterator<Item = (&str, IpNet)> {
     let is_in_network = |listed: &&IpNet| {
         let of_devices = setup.on_link().flat_map(|device| device.addresses.iter().copied());
         let of_ports = setup.closed_ports.iter().flat_map(|port| port.subnets.iter().copied());

@@ -69,6 +69,8 @@ fn a_preview_names_the_cards_that_are_attached_taken_or_reopened() {
     site.write(&file(4789, card));
     let costs = Vec::from_iter(site.preview().iter().map(|it| it["costs"][0]["kind"].clone()));
     assert_eq!(costs, ["device_attached", "device_attached", "device_taken"]);
+    site.write(&file(4789, "[[port]]\nname = 'vm'\nnetwork = 'web'\nkind = 'guest'\n"));
+    assert!(!json!(site.preview()).to_string().contains("device_taken"));
 
     site.write(&file(4789, ""));
     site.client.run("reload");
