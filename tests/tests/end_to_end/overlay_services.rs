@@ -70,8 +70,12 @@ fn a_static_peer_reports_the_health_of_its_backends_until_it_dies() {
 #[test]
 fn a_drained_static_peer_keeps_its_connections_and_gets_no_new_ones() {
     let mut testbed = Testbed::start(overlay_hosts(&[2, 2]));
-    let service = service(&testbed, "site", "ports = [80]");
-    (0..2).for_each(|host| testbed.reconfigure(host, |text| text + &service));
+    let [near, far] = [NEAR, FAR].map(|container| address(&testbed, container));
+    let service = format!(
+        "\n[[service]]\nname = 'site'\nnetwork = 'web'\nvip = '{VIP}'\nports = [80]\n\
+         balance = 'round_robin'\nbackends = ['{near}', '{far}']\n"
+    );
+    testbed.reconfigure(0, |text| text + &service);
     [NEAR, FAR]
         .into_iter()
         .for_each(|container| serve(testbed.container(container), 80, container));
