@@ -16,13 +16,23 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Features, IsolatedHost, Isolation, Tables};
 
 /// Drops an isolated endpoint's frame for the host, or its request for the host's address.
-#[inline(never)]
+#[inline(always)]
 pub(super) fn check(
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step {
+    if tables.isolated_hosts.is_empty() {
+        Continue(())
+    } else {
+        search(tables, from, addresses, packet)
+    }
+}
+
+#[cold]
+#[inline(never)]
+fn search(tables: &Tables, from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> Step {
     if from.port.isolation.between(Isolation::ISOLATED) != Some(drops::ISOLATED) {
         return Continue(());
     }
