@@ -44,7 +44,7 @@ pub fn manual_page() -> String {
 }
 
 fn describe_keys(page: &mut Roff, table: &Schema) {
-    for key in table.keys {
+    for key in table.documented_keys() {
         page.control("TP", []).text([bold(key.name)]);
         page.text([roman(key_paragraph(key))]);
         if let Some(nested) = key.shape.table_schema() {

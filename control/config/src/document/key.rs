@@ -28,6 +28,7 @@ use crate::schema::{KeySpec, Schema};
 /// | `default: JSON` | the value that is parsed if the key is absent or invalid |
 /// | `json: expression` | the value in stored objects and API bodies; `None` omits the key |
 /// | `restart: field` | a change of this field takes effect only after a restart |
+/// | `internal: true` | only heddle sets the key, so the manual and the man page leave it out |
 ///
 /// The result is the [`Schema`] `HEALTH`, a [`Key`] such as `HealthKeys::interval` for
 /// [`Fields`](super::fields::Fields) to read, `HealthKeys::to_json` and
@@ -43,7 +44,8 @@ macro_rules! keys {
                 $(, required: $expected:literal)?
                 $(, default: $default:tt)?
                 $(, json: $json:expr)?
-                $(, restart: $field:expr)?;
+                $(, restart: $field:expr)?
+                $(, internal: $internal:literal)?;
         )+
     ) => {
         $(#[$attribute])*
@@ -60,6 +62,7 @@ macro_rules! keys {
                 let spec = $crate::schema::KeySpec {
                     $(required_hint: Some($expected),)?
                     $(default: Some(|| serde_json::json!($default)),)?
+                    $(is_internal: $internal,)?
                     needs_restart: !concat!($(stringify!($field))?).is_empty(),
                     ..$crate::schema::KeySpec::new(stringify!($name), format.shape, description)
                 };

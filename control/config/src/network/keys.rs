@@ -105,11 +105,11 @@ keys! {
     snat: IpAddr = list(&ADDRESS), json: text::non_empty_list(&network.snat);
     /// ID of the Docker swarm that the network belongs to. heddle sets it, and removes the network
     /// when that swarm no longer lists it.
-    swarm: String = NAME, json: network.swarm;
+    swarm: String = NAME, json: network.swarm, internal: true;
     /// Whether the swarm chose the subnet, so that `host.route_swarm_subnets` applies. heddle
     /// sets it.
     swarm_subnet: bool = BOOLEAN, default: false,
-        json: Self::swarm_subnet.unless_default(network.swarm_subnet);
+        json: Self::swarm_subnet.unless_default(network.swarm_subnet), internal: true;
     /// Part of each subnet from which addresses are allocated. Defaults to the whole subnet.
     ip_range: IpNet = list(&IP_PREFIX),
         json: text::strings(network.subnets.iter().map(|subnet| subnet.range));
@@ -172,7 +172,7 @@ keys! {
     acl: Vec<Statement> = list(&RULES), json: network.policy.rules.as_ref().map(text::strings);
     /// What [a plain name](policy.md#subjects) in these rules means. Docker's driver sets it.
     acl_scope: Scope = Scope::FORMAT, default: "endpoint",
-        json: Self::acl_scope.unless_default(network.policy.scope);
+        json: Self::acl_scope.unless_default(network.policy.scope), internal: true;
     /// The default of its endpoints' `acl_audit`.
     acl_audit: bool = BOOLEAN, json: network.policy.is_audit;
     /// The default of its endpoints' `dns_filter`.

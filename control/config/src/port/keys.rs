@@ -89,7 +89,7 @@ keys! {
     acl: Vec<Statement> = list(&RULES), json: port.policy.rules.as_ref().map(text::strings);
     /// What [a plain name](policy.md#subjects) in these rules means. The container plugins set it.
     acl_scope: Scope = Scope::FORMAT, default: "endpoint",
-        json: Self::acl_scope.unless_default(port.policy.scope);
+        json: Self::acl_scope.unless_default(port.policy.scope), internal: true;
     /// Log what the rules would deny, and deny nothing. The default is the network's setting.
     acl_audit: bool = BOOLEAN, json: port.policy.is_audit;
     /// Forward only the DNS names that a [domain rule](policy.md#domains) allows. The default is

@@ -37,6 +37,8 @@ pub(crate) struct KeySpec {
     pub(crate) default: Option<fn() -> Value>,
     /// Whether a change of this key takes effect only after a restart, and not on a reload.
     pub(crate) needs_restart: bool,
+    /// Whether only heddle sets this key. It is parsed and in the JSON schema like any other.
+    pub(crate) is_internal: bool,
 }
 
 impl Schema {
@@ -60,6 +62,11 @@ impl Schema {
     /// The names of the table's keys.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.keys.iter().map(|key| key.name)
+    }
+
+    /// The keys that the manual and the man page describe.
+    pub(crate) fn documented_keys(&self) -> impl Iterator<Item = &'static KeySpec> {
+        self.keys.iter().filter(|key| !key.is_internal)
     }
 
     pub(crate) fn comma_separated_names(&self) -> String {
@@ -102,8 +109,15 @@ impl Schema {
 
 impl KeySpec {
     pub(crate) const fn new(name: &'static str, shape: Shape, markdown: &'static str) -> Self {
-        let doc_markdown = markdown.trim_ascii();
-        Self { name, shape, doc_markdown, required_hint: None, default: None, needs_restart: false }
+        Self {
+            name,
+            shape,
+            doc_markdown: markdown.trim_ascii(),
+            required_hint: None,
+            default: None,
+            needs_restart: false,
+            is_internal: false,
+        }
     }
 
     /// The description, with each link replaced by its text.

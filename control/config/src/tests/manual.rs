@@ -50,7 +50,7 @@ fn key_rows(schema: &Schema, prefix: &str) -> String {
         let nested = nested.unwrap_or_default();
         format!("| `{name}` | {value} | {default} | {} |\n{nested}", key.doc_markdown)
     };
-    schema.keys.iter().map(format_row).collect()
+    schema.documented_keys().map(format_row).collect()
 }
 
 /// Describes the values that `shape` accepts, briefly enough for a table cell.
