@@ -1,7 +1,7 @@
 //! The JSON files of the state directory, and what follows if one cannot be read.
 //!
-//! A number in a name is that of the file's format. `docs/reference/operations.md` lists the
-//! formats, and `tests/released` has a sample of each file.
+//! A number in a name is that of the file's format. `control/README.md` lists the formats, and
+//! `tests/released` has a sample of each file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ macro_rules! state_files {
 state_files! {
     /// The states that commands have given to the backends of the configuration file.
     BACKEND_STATES = "backend-states-2.json", Required("repeat each `heddle service drain`");
-    /// The same from 0.6.0, which has none for the endpoints that an alias selects.
+    /// Format 1 of the same, which has none for the endpoints that an alias selects.
     BACKEND_STATES_1 = "backend-states-1.json", Required("repeat each `heddle service drain`");
     /// The networks that are closed until the user has checked the host's firewall.
     CLOSED_NETWORKS = "closed-networks-1.json", Required("so open the networks that it has closed");

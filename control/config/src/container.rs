@@ -40,8 +40,8 @@ pub fn label_alias(key: &str, value: &str) -> String {
     format!("{:016x}{LABEL_SUFFIX}", fnv1a(format!("{key}={value}").bytes()))
 }
 
-/// Whether a name is a selector. In files, in the cluster's records and from older clients,
-/// selectors are listed among the aliases. They are never served in DNS or shown to read-only
+/// Whether a name is a selector. In files, in the cluster's records and in API requests,
+/// selectors can be among the aliases. They are never served in DNS or shown to read-only
 /// clients, and are replicated only while a service selects them.
 pub fn is_label(alias: &str) -> bool {
     alias.ends_with(LABEL_SUFFIX)

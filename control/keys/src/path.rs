@@ -68,7 +68,7 @@ pub(crate) struct Addresses {
     pub(crate) own: IpAddr,
     /// `None` if the host will never connect to its peer.
     pub(crate) peer: Option<IpAddr>,
-    /// Always true. Without it, a peer of version 0.6.0 sends no path MTU probes in the tunnel.
+    /// Always true. A peer may make its path MTU probes in the tunnel depend on this field.
     #[serde(default)]
     pub(crate) answers_probes: bool,
 }

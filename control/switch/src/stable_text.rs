@@ -1,5 +1,5 @@
-//! The text of values in the keys and digests that other processes compare. It is that of version
-//! 0.6.0, and must not change with a type's fields or with the compiler.
+//! The text of values in the keys and digests that other processes compare. It must not change
+//! between releases, with a type's fields or with the compiler.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -55,8 +55,8 @@ pub struct Layers {
     /// The length in bytes of the outer tunnel headers in front of the frame; zero if there are
     /// none.
     pub outer: u8,
-    /// Unused, and kept for compatibility: packets are now encrypted during egress processing.
-    pub unsealed: bool,
+    /// Unused. It fills the eighth byte, which would otherwise be padding.
+    pub spare: bool,
 }
 
 impl Layers {
@@ -68,7 +68,7 @@ impl Layers {
         protocol: 0,
         marking: Marking::NONE,
         outer: 0,
-        unsealed: false,
+        spare: false,
     };
 
     /// Whether the frame parsed without errors, and has no VLAN tag before its layer 3 header.

@@ -338,7 +338,6 @@ fn firewalld_opens_to_lans_and_guests_only_what_the_default_zone_opens() {
             can_connect(lan.netns(), "10.200.1.1", PORT) == is_open
         });
     };
-    // Version 0.6.0 leaves this binding too.
     wait_for_zone("br-hd-+", Some("trusted"));
     add_lan_port(&testbed);
     wait_for_zone("br-hd-web", Some("heddle"));

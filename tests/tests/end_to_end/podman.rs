@@ -159,7 +159,7 @@ fn podman_reserves_published_ports_in_all_networks() {
     let podman = Podman::start("heddle");
     let host = podman.host();
     let written = podman.run(&format!("cat {DROP_IN}"));
-    // As version 0.6.0 wrote the file.
+    // A stored file that turns the reservation off.
     podman.run(&format!(
         "printf '%s\\n' '# Otherwise Podman binds the ports that heddle is to publish.' \
          'enable_port_reservation = false' >> {DROP_IN} && heddle upgrade"

@@ -45,8 +45,8 @@ pub(crate) struct ManagerSession {
 impl ManagerSession {
     /// Long-polls the managers in turn, and sends each new view as an event.
     pub(crate) async fn poll_views(self, mut view: View, events: UnboundedSender<NodeEvent>) {
-        // Lowers the stored revision so that the whole view is fetched again, because an older
-        // heddle may have stored only part of it.
+        // Lowers the stored revision so that the whole view is fetched again, because the stored
+        // view lacks the fields that its writer did not know.
         view.revision = view.revision.saturating_sub(1);
         view.is_whole = false;
         // The connection to each manager stays open while others are polled, which saves a TLS

@@ -174,8 +174,8 @@ pub fn issued(peer_cert: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
     }
 }
 
-/// The recovery epoch in a certificate, which is not verified here. Certificates of earlier
-/// releases have none, which means epoch 0.
+/// The recovery epoch in a certificate, which is not verified here. A certificate without one has
+/// epoch 0.
 pub(crate) fn epoch_of(peer_cert: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
     let certificate = EndEntityCert::try_from(peer_cert).ok();

@@ -1,8 +1,8 @@
 //! The syntax of a listener's `target` and `published` values.
 //!
-//! The host address is part of `published` instead of a separate key. An older cluster member would
-//! ignore an unknown key and publish the port on all addresses, whereas it rejects a `published`
-//! value that contains an address.
+//! The host address is part of `published` instead of a separate key. Cluster members ignore
+//! unknown keys but reject unknown values, so no member can mistake a port on one address for a
+//! port on all addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

@@ -319,8 +319,8 @@ fn replacing(old: &Value, mut new: Value) -> Value {
     new
 }
 
-/// A container's IPv6 address, if its endpoint has none. Versions up to 0.6.0 created such endpoints
-/// without `engine_address`.
+/// A container's IPv6 address, if its endpoint has none. A stored endpoint may lack
+/// `engine_address`.
 fn unlisted_address(endpoint: &ContainerEndpoint, current: &Value) -> Option<IpAddr> {
     let mut listed = current["address"].as_array()?.iter().filter_map(Value::as_str);
     endpoint.ipv6_address.parse().ok().filter(|_| !listed.any(|address| address.contains(':')))

@@ -36,8 +36,8 @@ pub(super) struct SwarmNetworks {
     next_task_request: Instant,
     /// When each network was last compared with heddle's, by ID.
     checked: BTreeMap<String, Instant>,
-    /// When each network whose name derives from its ID was last listed. A cluster with older
-    /// members cannot store the key `swarm`.
+    /// When each network whose name derives from its ID was last listed. A stored network may lack
+    /// the key `swarm`.
     last_listed: BTreeMap<String, Instant>,
     /// heddle's networks that the list lacks: since when for those of this swarm, and `None` for
     /// others.

@@ -45,8 +45,7 @@ pub(super) fn engine_address_key(address: IpAddr) -> (String, Value) {
 pub(super) fn normalize(options: &mut Options, has_ipv6_underlay: bool) -> Result<(), OptionError> {
     let mut is_encrypted = false;
     if let Some(value) = options.get_mut("encrypted") {
-        // The overlay driver ignores the value. Only those that heddle has always read as false
-        // stay so.
+        // The overlay driver ignores the value. heddle honours only a value that means false.
         is_encrypted = flag("encrypted", &text(value)).unwrap_or(true);
         if is_encrypted {
             *value = "true".into();

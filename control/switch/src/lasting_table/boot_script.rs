@@ -1,8 +1,8 @@
 //! The file from which `heddle-isolation.service` restores the nftables tables at boot. It is a
 //! script for `nft`, so that the tables exist even if heddle cannot run.
 //!
-//! Each table has a section, which begins with a comment that names it. A file of version
-//! 0.6.0 or earlier has no such comment, and is all the section [`PORTS_SECTION`].
+//! Each table has a section, which begins with a comment that names it. A stored file without
+//! such a comment is all the section [`PORTS_SECTION`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -263,11 +263,6 @@ impl Port {
         self.backend().is_some_and(IoBackend::has_kernel_vxlan)
     }
 
-    /// Always false, and kept for API compatibility: the host's kernel does all masquerading.
-    pub fn masquerades(&self) -> bool {
-        false
-    }
-
     /// The counters of the device's XDP program since it was first attached, possibly by a previous
     /// process. `None` without a program.
     pub fn program(&self) -> Option<xdp::Counters> {

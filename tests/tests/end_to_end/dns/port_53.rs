@@ -90,7 +90,7 @@ fn embedded_dns_and_a_container_server_coexist_across_restarts() {
     server.assert_coexists(&testbed);
 }
 
-/// Earlier releases bind 127.0.0.11:53, and still hold it while the new process starts.
+/// A process without the `sk_lookup` program binds 127.0.0.11:53, and holds it during a handoff.
 #[test]
 fn dns_works_while_a_previous_heddle_process_still_holds_port_53() {
     let mut testbed = Testbed::prepare(Plan::pair(""));

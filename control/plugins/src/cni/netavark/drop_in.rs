@@ -12,7 +12,7 @@ use config::Firewall;
 pub const PATH: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
 /// The directory in which the file makes netavark look for plugins.
 pub const PLUGIN_DIRECTORY: &str = "/etc/heddle/netavark";
-/// Versions up to 0.6.0 wrote these lines on every host.
+/// The lines that turn Podman's port reservation off.
 const NO_RESERVATION: &str = "# Otherwise Podman binds the ports that heddle is to publish.\n\
                               enable_port_reservation = false\n";
 
@@ -29,7 +29,7 @@ pub fn text(firewall: Firewall) -> String {
 }
 
 /// Turns Podman's port reservation on or off in an existing file, as `firewall` requires. Call it
-/// once this version serves the host, since an older daemon cannot publish a reserved port.
+/// only after a handoff has succeeded, since the file has to suit the daemon that stays.
 pub fn update(firewall: Firewall) {
     let Ok(old) = fs::read_to_string(PATH) else { return };
     let new = match firewall {
