@@ -150,7 +150,7 @@ keys! {
     encrypted: bool = BOOLEAN, default: false,
         json: network.overlay.map(|overlay| overlay.encrypted);
     /// Static peers of an overlay that can have endpoints for which there is no `[[remote]]`:
-    /// guests that [migrate](../guide/guests.md#migration) between them, those found by
+    /// guests that [migrate](../guide/switch.md#migration) between them, those found by
     /// `learning`, and the hosts of a [linked LAN](overlays.md#linking-two-lans).
     peers: String = list(&NAME), json: text::non_empty_list(&network.peers);
     /// [Learn MAC addresses](overlays.md#learning) from an overlay's static peers. It needs

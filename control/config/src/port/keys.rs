@@ -39,7 +39,7 @@ keys! {
     /// Device type. tap: heddle creates a TAP device for a container; handover: heddle creates a
     /// device for a container engine to move; veth: heddle creates a veth pair and keeps one end;
     /// device: an existing device, left unchanged; guest: a TAP device or a vhost-user socket for a
-    /// [virtual machine](../guide/guests.md); host: a TAP device for [this
+    /// [virtual machine](../guide/switch.md#virtual-machines); host: a TAP device for [this
     /// host](host.md#a-device-of-its-own); memory and pcap: for tests and `heddle replay`.
     kind: DeviceKind = DeviceKind::FORMAT,
         required: "kind = \"tap\", \"handover\", \"veth\", \"device\", \"guest\", \"host\", \"memory\" or \"pcap\"",
@@ -102,11 +102,11 @@ keys! {
     /// [Mirror](policy.md#mirroring) all packets that the endpoint sends and receives to this port,
     /// which must not itself be mirrored.
     mirror_to: String = MIRROR_TO, json: port.mirror.as_ref().map(Mirror::to_json);
-    /// Trust this endpoint's DHCP server to [serve the guests](../guide/guests.md#on-your-lan) of
+    /// Trust this endpoint's DHCP server to [serve the guests](../guide/switch.md#on-your-lan) of
     /// this host.
     dhcp_server: bool = BOOLEAN, default: false,
         json: Self::dhcp_server.unless_default(port.dhcp_server);
-    /// Attach a guest by [vhost-user](../guide/guests.md#vhost-user) instead of a TAP, with heddle
+    /// Attach a guest by [vhost-user](../guide/switch.md#vhost-user) instead of a TAP, with heddle
     /// as the socket's server or client.
     vhost_user: VhostUserRole = VhostUserRole::FORMAT,
         json: text::opt_string(port.device.vhost_user().map(|vhost_user| vhost_user.role));
@@ -118,7 +118,7 @@ keys! {
     group: String = ACCOUNT, json: port.group;
     /// Number of queue pairs of a guest's device.
     queues: u16 = integer!(1, 256), default: 1, json: port.is_guest.then_some(port.queues);
-    /// Let a guest [migrate](../guide/guests.md#migration) to a host that has it as `standby`. It
+    /// Let a guest [migrate](../guide/switch.md#migration) to a host that has it as `standby`. It
     /// then has only the addresses in `address`.
     movable: bool = BOOLEAN, default: false, json: port.is_guest.then_some(port.is_movable());
     /// Prepare a guest's arrival from another host. The port takes the guest's addresses with its
