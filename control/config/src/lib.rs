@@ -99,6 +99,6 @@ pub use validator::problems::MAX_OBJECTS;
 pub use validator::update::Update;
 
 /// What to do about a LAN port on the underlay's device.
-pub const ONE_CARD_ADVICE: &str = "with one card, route the sites instead (docs/guide/sites.md), or \
+pub const ONE_CARD_ADVICE: &str = "with one card, route the sites instead, or \
     put the card and its addresses into a Linux bridge, and make a veth to that bridge the LAN port \
-    (docs/guide/site-link.md); with two, name the other as `device` in [underlay]";
+    (docs/guide/links.md); with two, name the other as `device` in [underlay]";

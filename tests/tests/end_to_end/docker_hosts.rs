@@ -2,7 +2,7 @@
 
 use tests::prelude::*;
 
-use super::tutorial::{run_section, section};
+use super::tutorial::{CONTAINERS_PAGE, blocks, run_section, section};
 
 const HEADING: &str = "With Compose";
 pub(super) const INSTALL_COMPOSE: &str =
@@ -12,7 +12,7 @@ const CREATE_NETWORK: &str = "docker network create -d heddle --opt encrypted";
 #[test]
 fn two_engines_share_networks_names_and_services() {
     let testbed = Testbed::<Lan<2>>::lan();
-    let yaml = section(HEADING).split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let yaml = blocks(section(CONTAINERS_PAGE, HEADING), "yaml").next();
     concurrently(&testbed.hosts, |host| {
         host.start_docker();
         host.run(&format!("docker tag web busybox && {INSTALL_COMPOSE}"));

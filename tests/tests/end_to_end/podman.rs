@@ -6,7 +6,7 @@ use std::env;
 use tests::prelude::*;
 
 use super::cgroup::Cgroup;
-use super::tutorial::{FAKE_SYSTEMD, run_blocks};
+use super::tutorial::{CONTAINERS_PAGE, FAKE_SYSTEMD, run_blocks, section};
 
 /// Installs Podman from `$root`, and imports an image that replies with its host name.
 const INSTALL_SCRIPT: &str = r#"
@@ -107,10 +107,7 @@ impl Podman {
 #[test]
 fn documented_podman_commands_work() {
     let podman = Podman::install("heddle");
-    assert_eq!(
-        run_blocks(&podman.testbed.hosts, include_str!("../../../docs/guide/podman.md")),
-        [10]
-    );
+    assert_eq!(run_blocks(&podman.testbed.hosts, section(CONTAINERS_PAGE, "Podman")), [10]);
 }
 
 test_cases! {

@@ -2,10 +2,10 @@
 
 use tests::prelude::*;
 
-use super::tutorial::{run_section, section};
+use super::tutorial::{CONTAINERS_PAGE, run_section, section};
 
 const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
-const TUTORIAL_HEADING: &str = "With Docker";
+const TUTORIAL_HEADING: &str = "With a swarm";
 /// Docker health check flags, with which a task counts as running only once its server listens.
 const HEALTH_FLAGS: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
 
@@ -19,7 +19,10 @@ fn the_tutorials_swarm_service_is_load_balanced_and_published_by_heddle() {
     }
     add_swarm_ingress_rules(worker);
     let count = run_section(&testbed.hosts, TUTORIAL_HEADING)[0];
-    assert!(section(TUTORIAL_HEADING).contains(&format!("{count} commands")), "{count}");
+    assert!(
+        section(CONTAINERS_PAGE, TUTORIAL_HEADING).contains(&format!("{count} commands")),
+        "{count}"
+    );
 
     let router = testbed.router.netns();
     for host in HOSTS.into_iter().chain(["192.0.2.50"]) {

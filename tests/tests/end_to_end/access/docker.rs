@@ -8,9 +8,8 @@ use super::internet::{CLIENT_SITE, Internet, LARGE_SITE};
 use super::log::parse_entries;
 use super::projects::probe::resolve;
 use crate::docker_hosts::INSTALL_COMPOSE;
-use crate::tutorial::run_blocks;
+use crate::tutorial::{CONTAINERS_PAGE, blocks, run_blocks, section};
 
-const TUTORIAL: &str = include_str!("../../../../docs/guide/compose-firewall.md");
 /// The port of the datagrams that must not arrive.
 const TRAP_PORT: u16 = 69;
 
@@ -91,11 +90,11 @@ pub(super) fn netns_of(host: &Machine, container: &str) -> Netns {
 
 fn check_tutorial(hosts: &[Machine; 1]) {
     let [host] = hosts;
-    let mut files =
-        TUTORIAL.split("```yaml\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let tutorial = section(CONTAINERS_PAGE, "A firewall in the Compose file");
+    let mut files = blocks(tutorial, "yaml");
     host.run(&format!("docker tag web busybox && mkdir /tmp/shop && {INSTALL_COMPOSE}"));
     fs::write(host.path_via_proc("/tmp/shop/compose.yaml"), files.next().unwrap()).unwrap();
-    let commands = run_blocks(hosts, &TUTORIAL.replace("\n$ ", "\nhost-a# cd /tmp/shop; "));
+    let commands = run_blocks(hosts, &tutorial.replace("\n$ ", "\nhost-a# cd /tmp/shop; "));
     assert!(commands.iter().sum::<usize>() > 10, "{commands:?}");
     assert_eq!(
         host.run("grep -v '^#\\|^---' /tmp/shop/compose.override.yaml"),
@@ -107,7 +106,7 @@ fn check_tutorial(hosts: &[Machine; 1]) {
     );
     // The columns after the time.
     let denied = host.run("heddle observe --project shop --denied --recent");
-    let shown = TUTORIAL.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
+    let shown = blocks(tutorial, "text").next().unwrap();
     for line in shown.lines() {
         assert_contains(&denied, line[8..].split(" (").next().unwrap());
     }

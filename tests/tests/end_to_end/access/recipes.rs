@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/guide/recipes.md`, and tries the ways out of each.
+//! Runs the recipes of `docs/guide/containers.md`, and tries the ways out of each.
 
 use hickory_proto::rr::RecordType;
 use tests::prelude::*;
@@ -8,8 +8,8 @@ use super::docker::netns_of;
 use super::internet::{CLIENT_SITE, FLAKY_SERVER, LARGE_SITE};
 use super::projects::probe::{DENIAL_TIMEOUT, resolve};
 use crate::dns::{EMBEDDED_DNS, query};
+use crate::tutorial::{CONTAINERS_PAGE, blocks, section};
 
-const RECIPES: &str = include_str!("../../../../docs/guide/recipes.md");
 /// Every address of the router and of the host has a server at these ports.
 const PORTS: [u16; 2] = [443, 22];
 const HOST: &str = "192.0.2.11";
@@ -20,9 +20,9 @@ const TUNNEL_CLIENT: &str = "10.8.0.2";
 
 /// Starts the recipe under a heading, with the test's image, and a container of another project.
 fn start(heading: &str, overrides: &str) -> Site {
-    let section = RECIPES.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
-    assert_contains(section, "It does not prevent");
-    let file = section.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
+    let recipe = section(CONTAINERS_PAGE, heading);
+    assert_contains(recipe, "It does not prevent");
+    let file = blocks(recipe, "yaml").next().unwrap();
     let site = Site::new(file);
     let router = &site.testbed.router;
     router.sh(&format!(

@@ -1,11 +1,11 @@
-//! Runs the commands of `docs/guide/guests.md` with QEMU and libvirt. The guest is emulated, and
+//! Runs the commands of `docs/guide/switch.md` with QEMU and libvirt. The guest is emulated, and
 //! boots from `tests/vm/pack-guest` instead of a disk.
 #![cfg(target_arch = "x86_64")]
 
 use super::*;
-use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
+use crate::tutorial::{run_blocks, section, set_up};
 
-const PAGE: &str = include_str!("../../../../docs/guide/guests.md");
+const PAGE: &str = include_str!("../../../../docs/guide/switch.md");
 /// Without KVM, QEMU 7.2 crashes if a guest uses MSI-X with any vhost-user back end.
 const KERNEL_ARGUMENTS: &str =
     "panic=-1 quiet mitigations=off tsc=reliable no_timer_check cryptomgr.notests pci=nomsi";
@@ -26,13 +26,9 @@ const LIBVIRT_HOST: &str = r#"
     /usr/sbin/sshd -f /dev/null -o AuthorizedKeysFile=/etc/ssh/authorized_keys
 "#;
 
-fn section(heading: &str) -> &'static str {
-    PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect(heading)
-}
-
 fn qemu_commands(heading: &str) -> String {
     let boot = format!("-kernel /tmp/vmlinuz -initrd /tmp/initrd -append '{KERNEL_ARGUMENTS}'");
-    section(heading).replace("-drive file=vm1.img", &boot).replace("-accel kvm", "-accel tcg")
+    section(PAGE, heading).replace("-drive file=vm1.img", &boot).replace("-accel kvm", "-accel tcg")
 }
 
 /// libvirt's XML of the guest, with further elements.
@@ -49,7 +45,7 @@ fn start<const N: usize>() -> Testbed<Lan<N>> {
     let image =
         PathBuf::from(std::env::var_os("HEDDLE_GUEST").expect("run `tests/run guest-image`"));
     for host in &testbed.hosts {
-        host.run(FAKE_SYSTEMD);
+        set_up(host);
         for file in ["vmlinuz", "initrd"] {
             fs::copy(image.join(file), host.path_via_proc("/tmp").join(file)).unwrap();
         }
@@ -77,7 +73,7 @@ fn check_guest<const N: usize>(testbed: &Testbed<Lan<N>>, host: usize) {
 #[test]
 fn qemu_guest_of_the_manual_gets_its_address_and_egress() {
     let testbed = start::<1>();
-    assert_eq!(run_blocks(&testbed.hosts, &qemu_commands("QEMU")), [5]);
+    assert_eq!(run_blocks(&testbed.hosts, &qemu_commands("Virtual machines")), [4]);
     check_guest(&testbed, 0);
 }
 
@@ -87,7 +83,7 @@ fn vhost_user_guest_of_the_manual_gets_its_address_and_egress_and_does_not_migra
     let host = &testbed.hosts[0];
     let commands = qemu_commands("vhost-user")
         .replace("-daemonize", "-daemonize -monitor unix:/tmp/monitor,server=on,wait=off");
-    assert_eq!(run_blocks(&testbed.hosts, &commands), [5]);
+    assert_eq!(run_blocks(&testbed.hosts, &commands), [4]);
     check_guest(&testbed, 0);
     let migrate = "echo 'migrate exec:cat>/dev/null' | socat -t 1 - UNIX-CONNECT:/tmp/monitor";
     host.retry(&format!("{migrate} | grep 'Migration disabled'"));
@@ -141,7 +137,7 @@ fn unprivileged_qemu_uses_several_queues() {
     let testbed = start::<1>();
     // The mode that udev gives this device.
     testbed.hosts[0].run("mount -t tmpfs net /dev/net && mknod -m 666 /dev/net/tun c 10 200");
-    let commands = qemu_commands("QEMU")
+    let commands = qemu_commands("Virtual machines")
         .replace("-daemonize", "-daemonize -smp 2")
         .replace("--network vms", "--network vms --user nobody --queues 2")
         .replace("# qemu", "# setpriv --reuid nobody --regid nogroup --clear-groups qemu");
@@ -161,7 +157,7 @@ fn libvirt_guest_of_the_manual_keeps_a_connection_during_a_live_migration() {
     }
     let first = &testbed.hosts[0];
     first.run(&format!("virsh define <(echo \"{}\")", domain("")));
-    assert_eq!(run_blocks(&testbed.hosts, section("libvirt")), [6]);
+    assert_eq!(run_blocks(&testbed.hosts, section(PAGE, "libvirt")), [5]);
     assert_contains(
         &first.run("virsh qemu-monitor-command vm1 --hmp info qtree"),
         "host_mtu = 1450",
@@ -178,7 +174,7 @@ fn libvirt_guest_of_the_manual_keeps_a_connection_during_a_live_migration() {
         assert_eq!(&reply, b"up\n");
     };
     run_command();
-    assert_eq!(run_blocks(&testbed.hosts, section("Migration")), [5]);
+    assert_eq!(run_blocks(&testbed.hosts, section(PAGE, "Migration")), [4]);
     run_command();
     check_guest(&testbed, 1);
 }

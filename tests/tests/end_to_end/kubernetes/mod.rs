@@ -1,5 +1,5 @@
 //! heddle as the pod network of a real Kubernetes, set up by the commands of
-//! `docs/guide/kubernetes.md`.
+//! `docs/guide/containers.md`.
 
 mod checks;
 mod nodes;

@@ -9,9 +9,8 @@ use serde::de::{Deserialize, DeserializeOwned};
 use tests::prelude::*;
 
 use crate::cgroup::Cgroup;
-use crate::tutorial::{FAKE_SYSTEMD, run_blocks};
+use crate::tutorial::{CONTAINERS_PAGE, FAKE_SYSTEMD, run_blocks, section};
 
-const MANUAL_PAGE: &str = include_str!("../../../../docs/guide/kubernetes.md");
 pub(super) const NODE_NAMES: [&str; 2] = ["host-a", "host-b"];
 const SERVICE_RANGE: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
 
@@ -91,8 +90,8 @@ impl Nodes {
             (0..2).for_each(|node| nodes.set_up_kernel_network(node));
         } else {
             let flag = if settings.network == PodNetwork::Encrypted { " --encrypted" } else { "" };
-            let page =
-                MANUAL_PAGE.replace(&POD_RANGE.join(","), &nodes.join_enabled_families(POD_RANGE));
+            let page = section(CONTAINERS_PAGE, "Kubernetes")
+                .replace(&POD_RANGE.join(","), &nodes.join_enabled_families(POD_RANGE));
             nodes.machines.iter().for_each(|machine| _ = machine.run(FAKE_SYSTEMD));
             assert_eq!(run_blocks(&nodes.machines, &page.replace(" --encrypted", flag)), [7]);
         }

@@ -74,7 +74,7 @@ fn floods_reach_two_peers_to_which_a_nat_has_given_one_port() {
 
 #[test]
 fn the_rules_of_the_guide_keep_dhcp_in_its_lan() {
-    let page = include_str!("../../../../docs/guide/site-link.md");
+    let page = include_str!("../../../../docs/guide/links.md");
     let rules = page.lines().find(|line| line.starts_with("acl = ")).unwrap();
     let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], false);
     internet.start_star();

@@ -90,5 +90,6 @@ fn check_tcp_between_lans(guest: &Guest) {
 fn with_fingerprint(example: &str, fingerprint: &str) -> String {
     let placeholder = format!("sha256:{}", "0".repeat(64));
     assert!(example.contains(&placeholder), "{example}");
-    example.replace(&placeholder, fingerprint)
+    // An example leaves this table to the file of `heddle setup`.
+    example.replace(&placeholder, fingerprint) + "[underlay]\ndevice = \"eth0\"\n"
 }
