@@ -67,6 +67,7 @@ fn lose_disk(host: &Machine) {
     host.run("ip link set eth0 down");
     host.remove_containers();
     host.kill_and_wait("dockerd", "TERM");
-    host.run("heddle stop --detach && rm -rf /etc/heddle /var/lib/heddle /var/lib/docker");
+    host.run("heddle stop --detach && rm -r /etc/heddle /var/lib/heddle");
+    host.run("umount -R /var/lib/docker; rm -r /var/lib/docker /tmp/image");
     host.run("ip link set eth0 up && ip route replace default via 192.0.2.1");
 }

@@ -8,9 +8,34 @@ const DESKTOP: usize = 3;
 /// An address of the hosts' router, which stands in for the internet.
 const INTERNET: &str = "203.0.113.1";
 
+const FIREWALLD: Firewall = Firewall {
+    program: "firewall-cmd",
+    start: "mkdir -p /run/dbus && dbus-daemon --system && \
+            setsid --fork firewalld --nofork --nopid < /dev/null > /var/log/firewall 2>&1 && \
+            until firewall-cmd --state; do sleep 0.3; done",
+};
+const UFW: Firewall =
+    Firewall { program: "ufw", start: ": > /etc/ufw/sysctl.conf && ufw --force enable" };
+
+/// A firewall with its default rules.
+#[derive(Clone, Copy)]
+struct Firewall {
+    program: &'static str,
+    start: &'static str,
+}
+
+impl Firewall {
+    /// Runs the page's command that opens a port.
+    fn run_command_of(self, host: &Machine, port: &str) {
+        let page = read(LINKS_PAGE);
+        let line = page.lines().find(|line| line.starts_with(self.program) && line.contains(port));
+        host.run(line.unwrap());
+    }
+}
+
 #[test]
 fn two_routed_offices_reach_each_other_through_either_hub() {
-    let testbed = route_two_lans::<5>();
+    let testbed = route_two_lans::<5>(None);
     let [server, north, south, desktop, spare] = &testbed.hosts;
     concurrently(&[south, spare], |host| set_up(host));
     south.run("ip address add 192.168.2.2/24 dev eth0");
@@ -32,7 +57,7 @@ fn two_routed_offices_reach_each_other_through_either_hub() {
 
 #[test]
 fn an_office_reaches_a_listed_guest_and_vip_and_replaces_its_key() {
-    let testbed = route_two_lans::<5>();
+    let testbed = route_two_lans::<5>(None);
     let [server, office, ..] = &testbed.hosts;
     server.run(
         "heddle network create vms --subnet 10.0.9.0/24 && \
@@ -60,7 +85,27 @@ fn an_office_reaches_a_listed_guest_and_vip_and_replaces_its_key() {
 
 #[test]
 fn an_office_has_its_internet_and_a_forwarded_port_through_the_server() {
-    let testbed = route_two_lans::<4>();
+    check_forwarded_port_and_internet(&route_two_lans(None));
+}
+
+test_cases! {
+    firewalld_passes_the_link_with_the_guides_commands: check_firewall(FIREWALLD),
+    ufw_passes_the_link_with_the_guides_commands: check_firewall(UFW),
+}
+
+fn check_firewall(firewall: Firewall) {
+    let testbed = route_two_lans(Some(firewall));
+    let (desktop, server) = (testbed.netns(DESKTOP), (ip("192.168.0.2"), 5432));
+    serve(testbed.netns(SERVER), server.1, SERVER);
+    let is_open = |client: &Netns, to| client.can_connect(to, Duration::from_millis(300));
+    assert!(!is_open(desktop, server));
+    firewall.run_command_of(&testbed.hosts[SERVER], "5432");
+    wait_within("the port opens", CONVERGENCE_TIMEOUT, || is_open(desktop, server));
+    assert!(!is_open(testbed.router.netns(), (ip("192.0.2.11"), server.1)));
+    check_forwarded_port_and_internet(&testbed);
+}
+
+fn check_forwarded_port_and_internet(testbed: &Testbed<Lan<4>>) {
     let (router, desktop) = (&testbed.router, testbed.netns(DESKTOP));
     router.sh(&format!("ip address add {INTERNET}/32 dev lo"));
     router.sh(&format!("ip route add 192.0.2.11 dev lan src {INTERNET}"));
@@ -76,6 +121,9 @@ fn an_office_has_its_internet_and_a_forwarded_port_through_the_server() {
     let mut stream = wait_for_server(desktop, (ip(INTERNET), 80));
     assert_eq!(read_banner(&mut stream), (9, ip("192.0.2.11")));
     assert_eq!(forwarded(), (DESKTOP, ip(INTERNET)));
+    for host in &testbed.hosts[..2] {
+        host.retry("heddle status > /var/log/status; grep 'Nothing needs' /var/log/status");
+    }
 }
 
 #[test]
@@ -145,7 +193,7 @@ fn full_size_packets_pass_the_link_to_an_office_behind_nat() {
 }
 
 /// Builds the page's usual case, from which its variants start.
-fn route_two_lans<const N: usize>() -> Testbed<Lan<N>> {
+fn route_two_lans<const N: usize>(firewall: Option<Firewall>) -> Testbed<Lan<N>> {
     let testbed = Testbed::<Lan<N>>::lan();
     let names = "192.0.2.11 server.example.com\\n192.0.2.15 spare.example.com\\n";
     for host in &testbed.hosts {
@@ -153,6 +201,10 @@ fn route_two_lans<const N: usize>() -> Testbed<Lan<N>> {
     }
     for (host, address) in [(SERVER, "0.2"), (1, "1.2"), (DESKTOP, "1.3")] {
         testbed.hosts[host].run(&format!("ip address add 192.168.{address}/24 dev eth0"));
+    }
+    if let Some(firewall) = firewall {
+        concurrently(&testbed.hosts[..2], |host| host.run(firewall.start));
+        firewall.run_command_of(&testbed.hosts[SERVER], "7947");
     }
     concurrently(&testbed.hosts[..2], set_up);
     assert_eq!(run_section(&testbed.hosts, LINKS_PAGE, "Route two LANs"), [4, 3]);

@@ -36,9 +36,6 @@ fn the_pages_show_the_example_files() {
         assert_contains(&read(page), &format!("```toml\n{file}```"));
     }
     assert_contains(&read(BALANCER_PAGE), &read("examples/keepalived.conf"));
-    let page = read(BALANCER_PAGE);
-    let service = blocks(section(&page, "A VIP on the LAN"), "toml").next().unwrap();
-    assert_contains(&read("examples/vip.toml"), service);
 }
 
 #[test]
@@ -59,16 +56,13 @@ fn every_example_fits_at_the_end_of_the_file_of_setup() {
 }
 
 /// What the pages put before their blocks that are no whole files.
-const FRAGMENT_CONTEXTS: [&str; 7] = [
+const FRAGMENT_CONTEXTS: [&str; 6] = [
     "[underlay]\n",
     "[[network]]\nname = 'lan'\ndriver = 'bridge'\nparent = 'eth0'\nsubnets = ['192.0.2.0/24']\ngateway = '192.0.2.2'\n",
     "[[network]]\nname = 'vlan10'\ndriver = 'vlan'\nparent = 'eth0'\nvlan = 10\n",
     "[host]\nworkers = [0]\n[underlay]\n[[peer]]\nname = 'host-b'\naddress = '192.0.2.12'\n",
     "[[network]]\nname = 'n'\ndriver = 'bridge'\n",
     "[[network]]\nname = 'n'\ndriver = 'bridge'\nsubnets = ['10.0.9.0/24']\n[[service]]\nname = 's'\nnetwork = 'n'\nports = ['53/udp']\n",
-    "[[network]]\nname = 'lan'\ndriver = 'bridge'\nsubnets = ['198.51.100.0/24']\n\
-     [[port]]\nname = 'web-1'\nnetwork = 'lan'\nkind = 'guest'\n\
-     [[port]]\nname = 'web-2'\nnetwork = 'lan'\nkind = 'guest'\n",
 ];
 
 #[test]
