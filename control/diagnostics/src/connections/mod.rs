@@ -16,7 +16,7 @@ pub use map::page;
 pub use repeats::Folder;
 pub use suggest::{
     DeployedNetwork, Deployment, ExistingRules, HEADING, NOTE_PREFIX, SuggestError, Suggestion,
-    compose_override, only_project, suggest,
+    comment_of, compose_override, only_project, suggest,
 };
 
 /// A line of `/v1/observe`.

@@ -103,8 +103,9 @@ fn deployment(rules: &str) -> Deployment {
         ..DeployedNetwork::default()
     };
     let rules = config::policy::AccessRule::parse_list(rules).ok();
-    let rules = rules
-        .map(|rules| (("api".to_owned(), network()), ExistingRules { rules, filters_dns: None }));
+    let rules = rules.map(|rules| {
+        (("api".to_owned(), network()), ExistingRules { rules, ..ExistingRules::default() })
+    });
     Deployment {
         services: Some(services.into()),
         networks: [(network(), facts)].into(),

@@ -1,12 +1,10 @@
 //! The commands of `heddle policy` that deal with Compose files and running containers.
 
-mod acl_text;
 pub(super) mod allow;
 pub(super) mod check;
 mod compare;
 mod compose;
 mod enforced;
-mod outline;
 mod override_file;
 mod project_files;
 mod reachability;

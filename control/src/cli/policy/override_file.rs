@@ -1,35 +1,75 @@
-//! Puts suggested rules into a Compose file that may have other content.
+//! A Compose file whose last YAML document has suggested rules.
 //!
-//! Compose merges the YAML documents of a file in order, so the rules are its last document. A later
-//! suggestion edits that document, and keeps what its user has added.
+//! Compose merges the documents of a file in order. heddle owns the document that begins with
+//! [`MARKER`], and writes it anew each time. The other documents are the user's, and are copied
+//! without being parsed.
 
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
 
-use diagnostics::connections::{HEADING, NOTE_PREFIX};
+use diagnostics::connections::{HEADING, NOTE_PREFIX, comment_of};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::acl_text;
 use super::compose::Project;
-use super::outline::{Entry, Mapping, Value, is_content};
 
 const MARKER: &str = "--- # heddle policy suggest";
-const OVERRIDDEN_MARKER: &str = "--- # The suggested rules below override each `acl` here.";
-/// The keys that make an entry of `services` a service by itself.
-const DEFINING_KEYS: [&str; 4] = ["image", "build", "extends", "provider"];
+const MARKER_ADVICE: &str = " rewrites the rest. Edit its rules, and put all else above.";
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 #[derive(Debug, Default)]
 pub(super) struct OverrideFile {
-    documents: Vec<Document>,
+    users_text: String,
+    /// An empty line stands for each line before it, so that errors have the file's line numbers.
+    suggestion: Option<String>,
 }
 
-#[derive(Debug, Clone)]
-enum Document {
-    /// The user's own, or a suggestion that is no longer a block mapping.
-    Text(String),
-    Suggestion(Mapping),
+/// The keys that heddle writes. Any other would be lost, so it is an error.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct SuggestedRules {
+    services: BTreeMap<String, Service>,
+    networks: BTreeMap<String, Network>,
 }
 
-/// What [`OverrideFile::prune`] has removed.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+struct Service {
+    networks: BTreeMap<String, Attachment>,
+}
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+struct Attachment {
+    driver_opts: BTreeMap<AttachmentOption, Value>,
+}
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+struct Network {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    driver: Option<String>,
+    driver_opts: BTreeMap<NetworkOption, Value>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum AttachmentOption {
+    Acl,
+    AclAudit,
+    DnsFilter,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum NetworkOption {
+    Acl,
+    DnsFilter,
+}
+
+/// What [`SuggestedRules::prune`] has removed.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Pruned {
     pub(super) services: BTreeSet<String>,
@@ -38,180 +78,113 @@ pub(super) struct Pruned {
 }
 
 impl OverrideFile {
-    pub(super) fn parse(text: &str) -> Self {
-        let lines = Vec::from_iter(text.split_inclusive('\n'));
-        let documents = lines.chunk_by(|_, next| !next.starts_with("---"));
-        Self { documents: documents.map(Document::parse).collect() }
-    }
-
-    pub(super) fn has_suggestion(&self) -> bool {
-        self.documents.iter().any(|document| matches!(document, Document::Suggestion(_)))
-    }
-
-    /// The text without the suggestions; `None` if nothing but comments remains.
-    pub(super) fn users_part(&self) -> Option<String> {
-        let texts = self.documents.iter().filter_map(|document| match document {
-            Document::Text(text) => Some(text.as_str()),
-            Document::Suggestion(_) => None,
-        });
-        let has_keys =
-            |text: &&str| text.lines().any(|it| is_content(it.trim_start_matches("---")));
-        Some(String::from_iter(texts.filter(has_keys))).filter(|text| !text.is_empty())
-    }
-
-    /// Removes the suggestions for what the project no longer has without them. Compose would
-    /// refuse such a service, and would connect a service to such a network again.
-    pub(super) fn prune(&mut self, project: &Project) -> Pruned {
-        let mut pruned = Pruned::default();
-        for suggestion in self.suggestions() {
-            let is_own = |network: &&Entry| !network.has_only(&["driver", "driver_opts"]);
-            let networks = suggestion.mapping("networks").into_iter().flat_map(|it| &it.entries);
-            let mut kept =
-                BTreeSet::from_iter(networks.filter(is_own).map(|it| it.key().to_owned()));
-            if let Some(services) = suggestion.mapping("services") {
-                services.retain(|service| prune_service(service, project, &mut kept, &mut pruned));
-            }
-            if let Some(networks) = suggestion.mapping("networks") {
-                networks.retain(|it| {
-                    project.networks.contains_key(it.key()) || kept.contains(it.key())
-                });
-            }
+    /// A file that does not exist is empty.
+    pub(super) fn read(path: &Path) -> io::Result<Self> {
+        match fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            text => Ok(Self::split(&text?)),
         }
-        pruned
     }
 
-    /// Puts suggested rules into the last suggestion. Returns false if an edit of that has a form
-    /// that cannot be changed, so that the rules had to be appended.
-    pub(super) fn update(&mut self, rules: &str) -> bool {
-        self.suggestions().for_each(end_audit);
-        let Some(new) = Mapping::parse(&Vec::from_iter(rules.lines())) else { return false };
-        let is_suggestion = |document: &Document| matches!(document, Document::Suggestion(_));
-        let last = self.documents.iter().rposition(is_suggestion);
-        let merged = last.and_then(|index| {
-            let Document::Suggestion(mut old) = self.documents[index].clone() else { return None };
-            merge(&mut old, new.clone())?;
-            self.documents.remove(index);
-            Some(old)
-        });
-        let is_merged = merged.is_some() || last.is_none();
-        self.documents.push(Document::Suggestion(merged.unwrap_or(new)));
-        is_merged
+    pub(super) const fn has_suggestion(&self) -> bool {
+        self.suggestion.is_some()
     }
 
-    fn suggestions(&mut self) -> impl Iterator<Item = &mut Mapping> {
-        self.documents.iter_mut().filter_map(|document| match document {
-            Document::Suggestion(mapping) => Some(mapping),
-            Document::Text(_) => None,
+    /// The text without the suggestion; `None` if it has nothing but comments.
+    pub(super) fn users_part(&self) -> Option<&str> {
+        let is_content = |line: &str| {
+            let line = line.trim_start_matches(BYTE_ORDER_MARK).trim_start_matches("---").trim();
+            !line.is_empty() && !line.starts_with('#')
+        };
+        self.users_text.lines().any(is_content).then_some(&self.users_text)
+    }
+
+    /// Fails if the user has put other keys into the suggestion.
+    pub(super) fn suggested_rules(&self) -> Result<SuggestedRules, String> {
+        let rules: Result<Option<_>, _> =
+            serde_saphyr::from_str(self.suggestion.as_deref().unwrap_or_default());
+        rules.map(Option::unwrap_or_default).map_err(|error| {
+            format!(
+                "{}. heddle rewrites the part of this file that has its rules, so put your own keys \
+                 above that, before a line `{MARKER}`",
+                error.without_snippet()
+            )
         })
     }
-}
 
-impl fmt::Display for OverrideFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, document) in self.documents.iter().enumerate() {
-            let marker = if index + 1 == self.documents.len() { MARKER } else { OVERRIDDEN_MARKER };
-            match document {
-                Document::Text(text) if text.ends_with('\n') => f.write_str(text)?,
-                Document::Text(text) => writeln!(f, "{text}")?,
-                Document::Suggestion(mapping) => write!(f, "{marker}\n{mapping}")?,
-            }
-        }
-        Ok(())
+    /// The file as Compose should read it if `rules` were its suggestion.
+    pub(super) fn with_rules(&self, rules: &SuggestedRules) -> String {
+        format!("{}\n---\n{}\n", self.users_part().unwrap_or_default(), serde_json::json!(rules))
     }
-}
 
-impl Document {
-    /// A suggestion that a shell has redirected into the file has only its heading.
-    fn parse(lines: &[&str]) -> Self {
-        let is_marker =
-            |line: &&str| line.starts_with(MARKER) || line.starts_with(OVERRIDDEN_MARKER);
-        let is_suggestion =
-            lines.first().is_some_and(|it| is_marker(it) || it.starts_with(HEADING));
-        let is_generated = |line: &&str| {
-            let text = line.trim();
-            is_marker(line)
-                || text == "---"
-                || text.starts_with(HEADING)
-                || text.starts_with(NOTE_PREFIX)
+    /// The user's comments in the suggestion that `new` lacks, each with the rest of its line.
+    pub(super) fn displaced_comments(&self, new: &str) -> Vec<String> {
+        let kept = BTreeSet::from_iter(new.lines().filter_map(comment_of));
+        let is_displaced = |comment: &str| {
+            !kept.contains(comment)
+                && !comment.starts_with(HEADING)
+                && !comment.starts_with(NOTE_PREFIX)
         };
-        let own_lines = lines.iter().map(|line| line.trim_end()).filter(|it| !is_generated(it));
-        let mapping = is_suggestion.then(|| Mapping::parse(&Vec::from_iter(own_lines))).flatten();
-        mapping.map_or_else(|| Self::Text(lines.concat()), Self::Suggestion)
+        let lines = self.suggestion.iter().flat_map(|text| text.lines()).map(str::trim);
+        lines
+            .filter(|line| !line.starts_with(MARKER) && comment_of(line).is_some_and(is_displaced))
+            .map(|line| if line.starts_with('#') { line.to_owned() } else { format!("# {line}") })
+            .collect()
+    }
+
+    /// Writes over the file and truncates it afterwards. Its owner and links stay, and so does the
+    /// user's part if the disk is full.
+    pub(super) fn write(&self, path: &Path, suggestion: &str) -> io::Result<()> {
+        let text = self.text_with(suggestion);
+        let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all(text.as_bytes())?;
+        file.set_len(text.len() as u64)
+    }
+
+    fn text_with(&self, suggestion: &str) -> String {
+        let mut text = self.users_text.clone();
+        if !text.is_empty() && !text.ends_with('\n') {
+            text.push('\n');
+        }
+        text.extend(self.displaced_comments(suggestion).into_iter().map(|line| line + "\n"));
+        format!("{text}{MARKER}{MARKER_ADVICE}\n{suggestion}")
+    }
+
+    /// YAML allows `---` at the start of a line only between documents. A suggestion that a shell
+    /// has redirected into the file has only its heading.
+    fn split(text: &str) -> Self {
+        let lines = Vec::from_iter(text.split_inclusive('\n'));
+        let mut documents = Vec::from_iter(lines.chunk_by(|_, next| !next.starts_with("---")));
+        let index = documents.iter().rposition(|lines| {
+            let first = lines[0].trim_start_matches(BYTE_ORDER_MARK);
+            first.starts_with(MARKER) || first.starts_with(HEADING)
+        });
+        let suggestion = index.map(|index| {
+            let padding = "\n".repeat(documents[..index].iter().map(|lines| lines.len()).sum());
+            padding + documents.remove(index).concat().trim_start_matches(BYTE_ORDER_MARK)
+        });
+        Self { users_text: documents.concat().concat(), suggestion }
     }
 }
 
-/// Returns whether the service stays. `kept_networks` are those that stay in any case, and gets the
-/// service's.
-fn prune_service(
-    service: &mut Entry,
-    project: &Project,
-    kept_networks: &mut BTreeSet<String>,
-    pruned: &mut Pruned,
-) -> bool {
-    let name = service.key().to_owned();
-    let declared = project.services.get(&name);
-    if declared.is_none() && !DEFINING_KEYS.iter().any(|key| service.has_key(key)) {
-        pruned.services.insert(name);
-        return false;
+impl SuggestedRules {
+    /// Removes the rules for what the project no longer has without them. Compose would refuse
+    /// such a service, and would connect a service to such a network again.
+    pub(super) fn prune(&mut self, project: &Project) -> Pruned {
+        let mut pruned = Pruned::default();
+        self.services.retain(|name, service| {
+            let Some(declared) = project.services.get(name) else {
+                pruned.services.insert(name.clone());
+                return false;
+            };
+            let left =
+                service.networks.extract_if(.., |key, _| !declared.networks.contains_key(key));
+            pruned.attachments.extend(left.map(|(network, _)| (name.clone(), network)));
+            !service.networks.is_empty()
+        });
+        self.networks.retain(|key, _| project.networks.contains_key(key));
+        pruned
     }
-    let Some(keys) = service.mapping() else { return true };
-    let Some(attachments) = keys.mapping("networks") else { return true };
-    let own_networks = kept_networks.clone();
-    attachments.retain(|attachment| {
-        let network = attachment.key().to_owned();
-        let has_left = declared.is_some_and(|declared| !declared.networks.contains_key(&network))
-            && attachment.has_only(&["driver_opts"])
-            && (project.networks.contains_key(&network) || !own_networks.contains(&network));
-        if has_left {
-            pruned.attachments.push((name.clone(), network));
-        } else if declared.is_none_or(|declared| !declared.networks.contains_key(&network)) {
-            kept_networks.insert(network);
-        }
-        !has_left
-    });
-    keys.retain(|entry| entry.key() != "networks" || !entry.has_only(&[]));
-    !keys.entries.is_empty()
-}
-
-fn end_audit(suggestion: &mut Mapping) {
-    let services = suggestion.mapping("services").into_iter().flat_map(|it| &mut it.entries);
-    let networks = services.filter_map(|service| service.mapping()?.mapping("networks"));
-    for attachment in networks.flat_map(|networks| &mut networks.entries) {
-        if let Some(options) = attachment.mapping().and_then(|keys| keys.mapping("driver_opts")) {
-            options.retain(|option| option.key() != "acl_audit");
-        }
-    }
-}
-
-/// Gives `old` the keys and values of `new`. `None` if one of them is within a flow collection.
-fn merge(old: &mut Mapping, new: Mapping) -> Option<()> {
-    for entry in new.entries {
-        let is_acl = entry.key() == "acl";
-        let Some(existing) = old.entry(entry.key()) else {
-            old.entries.push(entry);
-            continue;
-        };
-        existing.comments.splice(..0, entry.comments);
-        match (&mut existing.value, entry.value) {
-            (Value::Mapping(old), Value::Mapping(new)) => merge(old, new)?,
-            (Value::Text(first, lines), new) if first.is_empty() && lines.is_empty() => {
-                existing.value = new;
-            }
-            (Value::Text(first, lines), Value::Text(new_first, new_lines)) if is_acl => {
-                let new = acl_text::lines_of(&new_first, &new_lines);
-                let merged = acl_text::merge(&acl_text::lines_of(first, lines), &new);
-                existing.value = if merged == new {
-                    Value::Text(new_first, new_lines)
-                } else {
-                    let indent = |line: &String| format!("  {line}").trim_end().to_owned();
-                    Value::Text("|".to_owned(), merged.iter().map(indent).collect())
-                };
-            }
-            (Value::Text(..), new @ Value::Text(..)) => existing.value = new,
-            _ => return None,
-        }
-    }
-    Some(())
 }
 
 #[cfg(test)]
@@ -227,37 +200,47 @@ mod tests {
         )
     }
 
-    fn updated(text: &str, rules: &str) -> (String, bool) {
-        let mut file = OverrideFile::parse(text);
-        let is_merged = file.update(rules);
-        (file.to_string(), is_merged)
+    fn rules(acl: &str) -> String {
+        format!("{HEADING}x\n{NOTE_PREFIX}{acl}\nservices:\n{}", service("api", "a", acl))
     }
 
     #[test]
-    fn a_second_suggestion_keeps_the_users_text_and_replaces_its_own_comments() {
-        let block = |rules: &[&str]| format!("|\n            {}", rules.join("\n            "));
-        let rules = |note, acl: &str| {
-            format!("{NOTE_PREFIX}{note}\nservices:\n{}", service("api", "a", acl))
-        };
-        let (first, _) = updated("x: 1\r\n", &rules("old", &block(&["allow tcp to db port 1"])));
-        let edited = first
-            .replace("to db port 1", "to db:1 # orders")
-            .replace("  api:\n", "  # ours\n  api: # too\n    cpu_shares: 67\n")
-            + "          acl_audit: \"true\"\n";
-        let second = rules("new", &block(&["allow tcp to db port 1", "allow udp to db"]));
-        let expected = edited
-            .replace("old", "new")
-            .replace("          acl_audit: \"true\"\n", "            allow udp to db\n");
-        assert_eq!(updated(&edited, &second), (expected.clone(), true));
-        assert_eq!(updated(&expected, &second).0, expected);
+    fn the_users_part_stays_byte_for_byte() {
+        for users_text in [
+            "",
+            "# only a comment\n",
+            "\u{feff}# ours\r\nservices:\r\n\tapi: {cpu_shares: 67}  \r\n\r\n",
+            "---\nx-a: &a |\n  --- # heddle policy suggest\n...\n--- # second\nx-b: *a\n",
+        ] {
+            let first = OverrideFile::split(users_text).text_with(&rules("allow any"));
+            let second = OverrideFile::split(&first).text_with(&rules("deny any"));
+            assert_eq!(
+                second,
+                format!("{users_text}{MARKER}{MARKER_ADVICE}\n{}", rules("deny any"))
+            );
+        }
     }
 
     #[test]
-    fn a_suggestion_in_flow_style_is_kept_and_overridden() {
-        let old = "services:\n  api: { networks: { a: { aliases: [b] } } }\n";
-        let rules = format!("services:\n{}", service("api", "a", "deny any"));
-        let expected = format!("{OVERRIDDEN_MARKER}\n{old}{MARKER}\n{rules}");
-        assert_eq!(updated(&format!("{MARKER}, checksum 0\n{old}"), &rules), (expected, false));
+    fn a_later_document_of_the_user_and_comments_among_the_rules_move_up() {
+        let edited = rules("deny any").replace("  api:\n", "  # ours\n  api: # too\n");
+        let file = OverrideFile::split(&format!("{MARKER}\n{edited}---\nx: 1"));
+        let text = file.text_with(&rules("deny any"));
+        assert!(text.starts_with(&format!("---\nx: 1\n# ours\n# api: # too\n{MARKER}")), "{text}");
+        assert_eq!(OverrideFile::split(&text).text_with(&rules("deny any")), text);
+    }
+
+    #[test]
+    fn a_key_that_would_be_lost_is_refused_with_its_line() {
+        for (old, new, key) in [
+            ("    networks:", "    cpu_shares: 67\n    networks:", "cpu_shares"),
+            ("acl: deny any", "ifname: eth7", "ifname"),
+        ] {
+            let text = format!("x: 1\n{MARKER}\n{}", rules("deny any").replace(old, new));
+            let line = text.lines().position(|line| line.contains(key)).unwrap() + 1;
+            let error = OverrideFile::split(&text).suggested_rules().unwrap_err();
+            assert!(error.contains(key) && error.contains(&format!("line {line}")), "{error}");
+        }
     }
 
     #[test]
@@ -267,15 +250,19 @@ mod tests {
             "services": { "api": { "networks": { "a": null } }, "db": { "networks": { "a": null } } },
             "networks": { "a": { "name": "shop_a" } },
         });
-        let [api, db, admin] = [("api", "a"), ("db", "b"), ("admin", "a")]
-            .map(|(name, network)| service(name, network, "deny any"));
-        let own = "  debug:\n    image: busybox\n";
+        let [api, db] = [("api", "a"), ("db", "b")].map(|(it, net)| service(it, net, "deny any"));
+        let admin = "  admin: { networks: { a: { driver_opts: { dns_filter: true } } } }\n";
         let [a, b] = ["a", "b"].map(|name| format!("  {name}:\n    driver: heddle\n"));
-        let text = format!("{HEADING}x\nservices:\n{admin}{api}{db}{own}networks:\n{a}{b}");
-        let mut file = OverrideFile::parse(&text);
+        let text = format!("{HEADING}x\nservices:\n{admin}{api}{db}networks:\n{a}{b}");
+        let file = OverrideFile::split(&text);
         assert_eq!(file.users_part(), None);
-        let pruned = file.prune(&from_value(project).unwrap());
-        assert_eq!(file.to_string(), format!("{MARKER}\nservices:\n{api}{own}networks:\n{a}"));
+        let mut rules = file.suggested_rules().unwrap();
+        let pruned = rules.prune(&from_value(project).unwrap());
+        let expected = json!({
+            "services": { "api": { "networks": { "a": { "driver_opts": { "acl": "deny any" } } } } },
+            "networks": { "a": { "driver": "heddle", "driver_opts": {} } },
+        });
+        assert_eq!(json!(rules), expected);
         let attachments = vec![("db".to_owned(), "b".to_owned())];
         assert_eq!(pruned, Pruned { services: ["admin".to_owned()].into(), attachments });
     }

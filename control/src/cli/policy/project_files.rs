@@ -1,10 +1,10 @@
 //! Reads a project whose files may have an outdated suggestion, which Compose refuses.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use super::compose::{self, Project};
+use super::compose::{self, Options, Project};
 use super::override_file::{OverrideFile, Pruned};
 use crate::cli::Failure;
 
@@ -17,6 +17,11 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 ];
+const VARIABLES_PROJECT: &str = r#"
+services: { any: { image: any } }
+networks:
+  default: { driver_opts: { files: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}" } }
+"#;
 
 pub(super) struct ProjectFiles {
     /// With the current parts of the suggestion.
@@ -41,9 +46,13 @@ impl ProjectFiles {
             files.push(target.to_owned());
         }
         let path = target.map(Path::to_owned).or_else(|| find_suggestion(&files));
-        let mut override_file = path.as_deref().map(read_override).transpose()?.unwrap_or_default();
+        let override_file = path.as_deref().map(read_override).transpose()?.unwrap_or_default();
         let index = files.iter().position(|file| Some(file) == path.as_ref());
-        let Some(index) = index.filter(|_| override_file.has_suggestion()) else {
+        let rules = match (override_file.suggested_rules(), target) {
+            (Err(error), Some(target)) => return Err(Failure::of_file(target, error)),
+            (rules, _) => rules.ok().filter(|_| override_file.has_suggestion()),
+        };
+        let Some((index, mut rules)) = index.zip(rules) else {
             let project = compose::resolve(if given.is_empty() { given } else { &files }, name)?;
             return Ok(Self {
                 project,
@@ -53,8 +62,8 @@ impl ProjectFiles {
             });
         };
         let own_project = resolve_with(&files, index, override_file.users_part(), name).ok();
-        let pruned = own_project.as_ref().map(|own| override_file.prune(own)).unwrap_or_default();
-        let project = resolve_with(&files, index, Some(override_file.to_string()), name)?;
+        let pruned = own_project.as_ref().map(|own| rules.prune(own)).unwrap_or_default();
+        let project = resolve_with(&files, index, Some(&override_file.with_rules(&rules)), name)?;
         Ok(Self { project, own_project, override_file, pruned })
     }
 }
@@ -74,23 +83,21 @@ pub(super) fn find_suggestion(given: &[PathBuf]) -> Option<PathBuf> {
 
 /// The files that Compose chooses. Empty if it would search the parent directories.
 fn default_files() -> Vec<PathBuf> {
-    if let Some(list) = variable("COMPOSE_FILE") {
-        let separator = variable("COMPOSE_PATH_SEPARATOR").unwrap_or(":".to_owned());
-        return list.split(&separator).map(PathBuf::from).collect();
+    let variables = compose_variables().unwrap_or_default();
+    if let Some((list, separator)) = variables.get("files").zip(variables.get("separator"))
+        && !list.is_empty()
+    {
+        return list.split(separator).map(PathBuf::from).collect();
     }
     let Some(main) = first_existing(NAMES) else { return Vec::new() };
     [main].into_iter().chain(first_existing(OVERRIDE_NAMES)).collect()
 }
 
-/// A variable of Compose, from the environment or else from `.env`.
-fn variable(name: &str) -> Option<String> {
-    let from_file = || {
-        let text = fs::read_to_string(".env").ok()?;
-        let mut lines = text.lines().map(|line| line.trim().trim_start_matches("export "));
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
-        Some(value.trim_matches(['"', '\'']).to_owned())
-    };
-    env::var(name).ok().or_else(from_file).filter(|value| !value.is_empty())
+/// The options of [`VARIABLES_PROJECT`], which Compose fills in from the environment and `.env`.
+fn compose_variables() -> Option<Options> {
+    let files = [PathBuf::from(NAMES[0])];
+    let mut project = resolve_with(&files, 0, Some(VARIABLES_PROJECT), Some("variables")).ok()?;
+    Some(project.networks.remove("default")?.driver_opts)
 }
 
 fn first_existing(names: [&str; 4]) -> Option<PathBuf> {
@@ -98,21 +105,17 @@ fn first_existing(names: [&str; 4]) -> Option<PathBuf> {
 }
 
 fn read_override(path: &Path) -> Result<OverrideFile, Failure> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(OverrideFile::parse(&text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(OverrideFile::default()),
-        Err(error) => Err(Failure::of_file(path, error)),
-    }
+    OverrideFile::read(path).map_err(|error| Failure::of_file(path, error))
 }
 
 /// Resolves the project with `text` in place of the file at `index`, or without that file.
 fn resolve_with(
     files: &[PathBuf],
     index: usize,
-    text: Option<String>,
+    text: Option<&str>,
     name: Option<&str>,
 ) -> Result<Project, Failure> {
-    let write = |text: String| {
+    let write = |text: &str| {
         let mut copy = tempfile::Builder::new().suffix(".yaml").tempfile()?;
         copy.write_all(text.as_bytes()).map(|()| copy)
     };

@@ -25,6 +25,11 @@ impl Rules {
         self.acl.is_some()
     }
 
+    /// The `acl` of driver options, as it is written.
+    pub(super) fn text(&self) -> &str {
+        if let Some(RuleTexts::One(text)) = &self.acl { text } else { "" }
+    }
+
     pub(super) fn of_options(options: &Options) -> Self {
         let flag = |key: &str| {
             let value = options.get(key)?.to_ascii_lowercase();

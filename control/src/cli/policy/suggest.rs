@@ -2,7 +2,6 @@
 //! suggested rules. The doc comments of [`Options`] are the `--help` text.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -32,7 +31,8 @@ pub(in crate::cli) struct Options {
     /// A Compose or stack file; repeat it for overrides. By default, Compose finds the files.
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     compose_files: Vec<PathBuf>,
-    /// Put the rules into the project's override file, or into this one, and keep its other content.
+    /// Put the rules at the end of the project's override file, or of this one. What is above them
+    /// stays as it is.
     #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true)]
     #[expect(clippy::option_option, reason = "clap's type for a flag with an optional value")]
     write: Option<Option<PathBuf>>,
@@ -73,7 +73,7 @@ pub(in crate::cli) fn run(
     let suggestion =
         connections::suggest(endpoints, &deployment, options.audit).map_err(Failure::from_error)?;
     match path.zip(files) {
-        Some((path, files)) => write(&path, files, &suggestion)?,
+        Some((path, files)) => write(&path, &files, &suggestion)?,
         None => print(&suggestion.text)?,
     }
     report(&suggestion);
@@ -255,22 +255,20 @@ fn add_rules(
 
 fn parse(rules: &Rules, owner: &str) -> Result<ExistingRules, Failure> {
     let to_failure = |error| Failure::wrong(format!("a rule of {owner} is invalid: {error}"));
-    let existing =
-        ExistingRules { rules: rules.parse().map_err(to_failure)?, filters_dns: rules.dns_filter };
-    Ok(existing)
+    let parsed = rules.parse().map_err(to_failure)?;
+    Ok(ExistingRules {
+        rules: parsed,
+        text: rules.text().to_owned(),
+        filters_dns: rules.dns_filter,
+    })
 }
 
-fn write(path: &Path, mut files: ProjectFiles, suggestion: &Suggestion) -> Result<(), Failure> {
-    let is_merged = files.override_file.update(&suggestion.text);
-    fs::write(path, files.override_file.to_string()).map_err(|it| Failure::of_file(path, it))?;
+fn write(path: &Path, files: &ProjectFiles, suggestion: &Suggestion) -> Result<(), Failure> {
+    let file = &files.override_file;
+    file.write(path, &suggestion.text).map_err(|error| Failure::of_file(path, error))?;
     let mut lines = vec![format!("wrote {}", path.display())];
-    if !is_merged {
-        lines.push(
-            "The earlier suggestion has flow collections or anchors, so it is kept. The rules at \
-             the end of the file override its rules; edit only those"
-                .to_owned(),
-        );
-    }
+    let moved = file.displaced_comments(&suggestion.text);
+    lines.extend(moved.iter().map(|comment| format!("moved above the rules: {comment}")));
     for service in &files.pruned.services {
         lines.push(format!("{service}: removed, because the project no longer has it"));
     }

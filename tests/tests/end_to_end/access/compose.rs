@@ -100,6 +100,7 @@ fn suggested_rules_follow_the_project_and_stay_short() {
     assert_contains_all(
         &report,
         &[
+            "moved above the rules: # Holds the orders.",
             "admin: removed",
             "db: removed `allow tcp from admin port 80`",
             "peer: removed 200 rules",
@@ -107,10 +108,11 @@ fn suggested_rules_follow_the_project_and_stay_short() {
         ],
     );
     let file = site.run("cat compose.override.yaml");
-    assert_contains_all(&file, &["  # Holds the orders.\n  db:", "port 80 # reads them"]);
+    assert_contains_all(&file, &["# Holds the orders.\n--- ", "port 80 # reads them"]);
     assert!(!file.contains("admin") && !file.contains("198.51."), "{file}");
     site.run(SUGGEST);
     assert_eq!(site.run("cat compose.override.yaml"), file);
+    check_other_keys_and_files(&site);
     site.run("docker compose up -d --remove-orphans");
     assert!(reaches(201));
     host.retry("docker exec shop-api-1 wget -qO- db");
@@ -122,6 +124,24 @@ fn suggested_rules_follow_the_project_and_stay_short() {
     assert_contains(&site.run("heddle policy suggest --write"), "peer: removed");
     assert_contains(&site.run("docker compose config"), "allow tcp to db port 80");
     site.run("docker compose down --remove-orphans");
+}
+
+/// A key among the rules is not overwritten, and Compose reads `.env`.
+fn check_other_keys_and_files(site: &Site) {
+    let edited =
+        site.run("sed 's/^  db:/&\\n    cpu_shares: 67/' compose.override.yaml | tee own.yaml");
+    let error = site.error_of(&format!("{SUGGEST}=own.yaml"));
+    assert_contains_all(&error, &["own.yaml: ", "`cpu_shares`", "put your own keys above"]);
+    assert_eq!(site.run("cat own.yaml"), edited);
+
+    site.run(
+        "mv compose.yaml base.yaml && \
+         printf 'BASE=base.yaml\\nCOMPOSE_FILE = \"${BASE}:compose.override.yaml\" # both\\n' > .env",
+    );
+    let file = site.run("cat compose.override.yaml");
+    site.run(SUGGEST);
+    assert_eq!(site.run("cat compose.override.yaml"), file);
+    site.run("mv base.yaml compose.yaml && rm .env");
 }
 
 #[test]

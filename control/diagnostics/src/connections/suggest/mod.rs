@@ -1,5 +1,6 @@
 //! Derives the smallest rules that allow what a project has done, as a Compose override file.
 
+mod acl_text;
 mod internet;
 mod needs;
 mod openings;
@@ -13,6 +14,7 @@ use thiserror::Error;
 
 use needs::Needs;
 
+pub use acl_text::comment_of;
 pub use yaml::{HEADING, NOTE_PREFIX};
 
 /// Why there are no rules to suggest.
@@ -71,6 +73,8 @@ pub struct DeployedNetwork {
 pub struct ExistingRules {
     /// `acl`.
     pub rules: Vec<AccessRule>,
+    /// `acl` as a file has it. Its comments and short forms are kept.
+    pub text: String,
     /// `dns_filter`.
     pub filters_dns: Option<bool>,
 }

@@ -19,7 +19,7 @@ const REVERSE_DOMAINS: [&str; 2] = [".in-addr.arpa", ".ip6.arpa"];
 
 #[derive(Default)]
 pub(super) struct Needs {
-    existing: ExistingRules,
+    pub(super) existing: ExistingRules,
     /// Whether `existing` had rules before any were removed.
     had_rules: bool,
     /// The ports by whether the service initiates, by the other end, and by protocol.

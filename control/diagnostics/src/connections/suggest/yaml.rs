@@ -7,7 +7,7 @@ use config::container::is_engine_name;
 use config::policy::AccessRule;
 
 use super::needs::Needs;
-use super::{Deployment, Services};
+use super::{Deployment, Services, acl_text};
 
 /// The start of the file's first line.
 pub const HEADING: &str = "# Access rules for what heddle has seen project ";
@@ -80,7 +80,7 @@ impl File<'_> {
                 "          {NOTE_PREFIX}{wildcard} would stand for several of these names, and for all others below it"
             )?;
         }
-        write_acl(f, "          ", &needs.rules())?;
+        write_acl(f, "          ", &needs.rules(), &needs.existing.text)?;
         if let Some(filters_dns) = needs.filters_dns {
             writeln!(f, "          dns_filter: \"{filters_dns}\"")?;
         }
@@ -107,7 +107,7 @@ impl File<'_> {
                 let mut rules = network.existing.rules.clone();
                 rules.retain(|rule| !self.deployment.names_removed_service(self.project, rule));
                 writeln!(f, "    driver_opts:")?;
-                write_acl(f, "      ", &rules)?;
+                write_acl(f, "      ", &rules, &network.existing.text)?;
                 if let Some(filters_dns) = network.existing.filters_dns {
                     writeln!(f, "      dns_filter: \"{filters_dns}\"")?;
                 }
@@ -122,16 +122,21 @@ impl File<'_> {
     }
 }
 
-/// Without rules, it denies everything.
-fn write_acl(f: &mut impl Write, indent: &str, rules: &[AccessRule]) -> fmt::Result {
-    match rules {
-        [] => writeln!(f, "{indent}acl: deny any"),
-        [rule] if rule.is_unconditional() => writeln!(f, "{indent}acl: {rule}"),
-        _ => {
-            writeln!(f, "{indent}acl: |")?;
-            rules.iter().try_for_each(|rule| writeln!(f, "{indent}  {rule}"))
-        }
+/// Without rules, it denies everything. `old_text` is the value that it replaces.
+fn write_acl(
+    f: &mut impl Write,
+    indent: &str,
+    rules: &[AccessRule],
+    old_text: &str,
+) -> fmt::Result {
+    let mut new = Vec::from_iter(rules.iter().map(ToString::to_string));
+    new.extend(rules.is_empty().then(|| "deny any".to_owned()));
+    let lines = acl_text::merge(old_text, &new);
+    if lines == new && lines.len() == 1 && rules.iter().all(AccessRule::is_unconditional) {
+        return writeln!(f, "{indent}acl: {}", lines[0]);
     }
+    writeln!(f, "{indent}acl: |")?;
+    lines.iter().try_for_each(|line| writeln!(f, "{}", format!("{indent}  {line}").trim_end()))
 }
 
 /// A YAML key that is read as this string.
