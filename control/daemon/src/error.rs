@@ -19,7 +19,7 @@ pub(crate) const MAX_LISTED_USERS: usize = 5;
 pub enum Error {
     #[error("{0}")]
     Config(#[from] Report),
-    #[error("invalid {kind}: {}", join_errors(problems))]
+    #[error("{}", join_errors(problems))]
     Invalid { kind: Kind, problems: Vec<Problem> },
     /// The keys of the file's `[[sa]]` tables are unusable.
     #[error(transparent)]
@@ -32,7 +32,7 @@ pub enum Error {
     Agreement(#[from] StartError),
     #[error("cluster: {0}")]
     Cluster(#[from] ::cluster::Error),
-    #[error("`{name}` conflicts with another object: {problem}")]
+    #[error("`{name}` would be invalid: {problem}")]
     Clash {
         /// The name of the object in the request, or of another object that the request would make
         /// invalid.
@@ -40,7 +40,7 @@ pub enum Error {
         /// The first conflict.
         problem: Box<Problem>,
     },
-    #[error("{kind} `{name}` is already defined by the {}", origin_name(*origin))]
+    #[error("the {kind} `{name}` already exists{}", place_of(*origin))]
     Exists { kind: Kind, name: String, origin: Origin },
     #[error("host port {port} is in use by {program}: stop it, or publish another port")]
     Occupied { program: String, port: u16 },
@@ -100,10 +100,10 @@ pub enum Error {
     Switch(SwitchError),
 }
 
-fn origin_name(origin: Origin) -> &'static str {
+fn place_of(origin: Origin) -> &'static str {
     match origin {
-        Origin::File => "configuration file",
-        Origin::Api => "API",
-        Origin::Cluster => "cluster",
+        Origin::File => " in the configuration file",
+        Origin::Api => "",
+        Origin::Cluster => " in the cluster",
     }
 }

@@ -103,8 +103,8 @@ impl Kind {
         let label = |remote: &Arc<Remote>| remote.spec.to_string();
         match self {
             Self::Network => {
-                let endpoint_names =
-                    model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
+                let endpoints = model.endpoints_of(name);
+                let endpoint_names = endpoints.map(|it| format!("endpoint `{}`", it.spec.name));
                 let network = model.networks.get(name).into_iter();
                 let remotes = network.clone().flat_map(|network| remotes_of(model, network));
                 let services = network.flat_map(|network| model.services_of(network.id));

@@ -144,8 +144,9 @@ fn parse(mut body: Value) -> Result<Inspected, Failure> {
         keys.retain(|key, _| config::PORT.has(key));
     }
     let guest = read_guest(&body);
-    let guest = guest
-        .ok_or_else(|| Failure::failed(format!("the endpoint {} is not a guest", body["name"])))?;
+    let name = body["name"].as_str().unwrap_or_default();
+    let guest =
+        guest.ok_or_else(|| Failure::failed(format!("the endpoint `{name}` is not a guest")))?;
     Ok(Inspected { guest, waiting })
 }
 

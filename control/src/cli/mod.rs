@@ -26,6 +26,7 @@ mod observe;
 mod output;
 mod perf;
 mod policy;
+mod refusal;
 mod reload;
 mod replay;
 mod rfc2544;

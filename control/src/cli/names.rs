@@ -1,16 +1,37 @@
 //! Lets commands take and print the names that users have given to containers and networks.
 
+use std::cell::LazyCell;
+
 use client::Client;
 use diagnostics::containers::Labels;
 use hyper::Method;
 use serde_json::Value;
 
-use super::Failure;
+use super::{Failure, refusal};
 
 /// There are none if the daemon does not respond.
 pub(super) fn fetch(client: &Client) -> Labels {
     let body = client.fetch("/v1/names").unwrap_or_default();
     serde_json::from_value(body).unwrap_or_default()
+}
+
+/// Replaces `CONTAINER.NETWORK` by the container's name, which is unique in a service's network,
+/// and by which the service also finds the container after it is created again.
+pub(super) fn resolve_backends<'b>(
+    client: &Client,
+    backends: impl Iterator<Item = &'b mut String>,
+) {
+    let names = LazyCell::new(|| fetch(client));
+    let container_of = |label: &str| {
+        let endpoint = client.fetch(&format!("/v1/endpoints/{}", names.find_endpoint(label)?));
+        let container = endpoint.ok()?["aliases"][0].as_str()?.to_owned();
+        label.starts_with(&format!("{container}.")).then_some(container)
+    };
+    for backend in backends.filter(|backend| backend.contains('.')) {
+        if let Some(container) = container_of(backend) {
+            *backend = container;
+        }
+    }
 }
 
 /// A request for one of the daemon's objects.
@@ -28,6 +49,11 @@ impl Request<'_> {
     /// Sends it as it is. If that is refused and it has a user's name, sends it again with the
     /// generated one.
     pub(super) fn send(&self, client: &Client) -> Result<Value, Failure> {
+        // Such a character would end the name in the path, and so select another object.
+        let is_invalid = |letter: char| !letter.is_ascii_graphic() || "?#\"<>`".contains(letter);
+        if let Some(name) = self.name.as_ref().filter(|name| name.contains(is_invalid)) {
+            return Err(Failure::wrong(format!("no {} can have the name `{name}`", self.kind())));
+        }
         let result = self.call(client);
         if !matches!(result, Err(client::Error::Rejected { .. })) {
             return Ok(result?);
@@ -36,7 +62,7 @@ impl Request<'_> {
         let resolved = self.resolve(client, &names)?;
         let result = if resolved == *self { result } else { resolved.call(client) };
         result.map_err(|error| {
-            let mut message = names.replace(&error.to_string());
+            let mut message = refusal::describe(self, &names.replace(&error.to_string()));
             let attachments =
                 self.name.iter().flat_map(|name| names.attachments_of(name)).collect::<Vec<_>>();
             if error.is_not_found() && self.collection == "endpoints" && !attachments.is_empty() {
@@ -45,6 +71,11 @@ impl Request<'_> {
             }
             if error.is_invalid() { Failure::wrong(message) } else { Failure::failed(message) }
         })
+    }
+
+    /// Such as `endpoint`.
+    pub(super) fn kind(&self) -> &str {
+        self.collection.trim_end_matches('s')
     }
 
     fn resolve(&self, client: &Client, names: &Labels) -> Result<Self, Failure> {

@@ -4,6 +4,7 @@
 use api::show::Topic;
 use clap::Args;
 use client::service_flags::{FloatingKeys, ServiceKeys};
+use config::Schema;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -11,6 +12,8 @@ use serde_json::{Map, Value, json};
 pub(super) trait Keys: Args {
     /// The API path of these objects, below `/v1/`.
     const API_PATH: &'static str;
+    /// The keys of these objects.
+    const SCHEMA: &'static Schema;
     /// The `heddle show` topic that lists these objects.
     const LIST_TOPIC: Topic;
     /// A request key that the API requires, and the value that the command line sends if the user
@@ -292,6 +295,7 @@ fn parse_reservation(text: &str) -> Result<(String, String), String> {
 
 impl Keys for NetworkKeys {
     const API_PATH: &'static str = "networks";
+    const SCHEMA: &'static Schema = &config::NETWORK;
     const LIST_TOPIC: Topic = Topic::Networks;
     const DEFAULT_SETTING: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
 
@@ -307,6 +311,7 @@ impl Keys for NetworkKeys {
 
 impl Keys for EndpointKeys {
     const API_PATH: &'static str = "endpoints";
+    const SCHEMA: &'static Schema = &config::ENDPOINT;
     const LIST_TOPIC: Topic = Topic::Ports;
     const DEFAULT_SETTING: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
 
@@ -323,6 +328,7 @@ impl Keys for EndpointKeys {
 
 impl Keys for PeerKeys {
     const API_PATH: &'static str = "peers";
+    const SCHEMA: &'static Schema = &config::PEER;
     const LIST_TOPIC: Topic = Topic::Peers;
 
     fn to_json(&self) -> Map<String, Value> {
@@ -332,6 +338,7 @@ impl Keys for PeerKeys {
 
 impl Keys for RemoteKeys {
     const API_PATH: &'static str = "remotes";
+    const SCHEMA: &'static Schema = &config::REMOTE;
     const LIST_TOPIC: Topic = Topic::Neighbors;
 
     fn to_json(&self) -> Map<String, Value> {
@@ -369,6 +376,7 @@ pub(super) struct ServiceFlags {
 
 impl Keys for ServiceFlags {
     const API_PATH: &'static str = "services";
+    const SCHEMA: &'static Schema = &config::SERVICE;
     const LIST_TOPIC: Topic = Topic::Services;
 
     fn to_json(&self) -> Map<String, Value> {

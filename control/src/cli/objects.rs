@@ -9,7 +9,7 @@ use client::service_flags::backend_name;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::names::Request;
+use super::names::{Request, resolve_backends};
 use super::object_flags::{Keys, RemoteKeys, ServiceFlags};
 use super::show::print_topic;
 use super::{Failure, print, print_json};
@@ -108,6 +108,10 @@ pub(super) fn run<K: Keys>(client: &Client, command: Object<K>) -> Result<(), Fa
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.to_json();
+            // It is sent all the same, since a stored object can have such a key.
+            for key in unset.iter().filter(|key| !K::SCHEMA.has(key)) {
+                eprintln!("warning: there is no key `{}` to unset", key.escape_debug());
+            }
             body.extend(unset.into_iter().map(|key| (key, Value::Null)));
             update::<K>(client, &name, body.into())
         }
@@ -139,6 +143,11 @@ pub(super) fn run_service(client: &Client, command: Services) -> Result<(), Fail
             // A new service has no backends, so `--backend-add` equals `--backend`.
             if let Object::Create { keys, .. } = &mut *command {
                 keys.keys.backend.append(&mut keys.keys.backend_add);
+            }
+            if let Object::Create { keys, .. } | Object::Update { keys, .. } = &mut *command {
+                let keys = &mut keys.keys;
+                let added = keys.backend.iter_mut().chain(&mut keys.backend_add);
+                resolve_backends(client, added.map(|it| &mut it.name).chain(&mut keys.backend_rm));
             }
             return run(client, *command);
         }

@@ -23,6 +23,7 @@ mod cni;
 mod cni_chains;
 mod cni_hosts;
 mod cni_specification;
+mod command_errors;
 mod container_names;
 mod corpus;
 mod cycles;

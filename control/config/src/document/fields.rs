@@ -191,7 +191,9 @@ impl<'a> Fields<'a> {
         if count > max {
             let path = self.path(key);
             let expected = format!("at most {max}{unit}");
-            self.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
+            let sentence = format!("`{path}` takes {expected}, not {count}");
+            let problem = Problem::new(Kind::BadValue, path, count.to_string(), expected, "");
+            self.report(problem.with_sentence(sentence));
         }
     }
 
@@ -245,8 +247,10 @@ impl<'a> Fields<'a> {
         if self.has(key) {
             let found = format!("`{key}` {context}");
             let expected = format!("`{key}` only {valid_context}");
-            let problem = Problem::new(Kind::Conflict, self.path(key), found, expected, advice);
-            self.report(problem.pointing_at_key());
+            let path = self.path(key);
+            let sentence = format!("`{path}` is valid only {valid_context}, not {context}");
+            let problem = Problem::new(Kind::Conflict, path, found, expected, advice);
+            self.report(problem.with_sentence(sentence).pointing_at_key());
         }
     }
 

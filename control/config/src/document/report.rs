@@ -1,5 +1,5 @@
-//! Configuration errors, printed like compiler diagnostics: the location, what was found, what was
-//! expected and what to do.
+//! Configuration errors. Those of a file are printed like compiler diagnostics: the location, what
+//! was found, what was expected and what to do. That of a request is a sentence.
 
 use std::fmt;
 
@@ -57,6 +57,9 @@ pub struct Problem {
     /// Whether the carets point at the key instead of its value.
     #[serde(skip)]
     pub(crate) at_key: bool,
+    /// The error as a sentence, if `found` and `expected` do not fit into the usual one.
+    #[serde(skip)]
+    sentence: Option<Box<str>>,
 }
 
 /// A location in a source file.
@@ -86,11 +89,15 @@ impl Problem {
         let expected = expected.into();
         let advice = advice.into();
         let at_key = matches!(kind, Kind::UnknownKey);
-        Self { kind, key, found, expected, advice, place: None, at_key }
+        Self { kind, key, found, expected, advice, place: None, at_key, sentence: None }
     }
 
     pub(crate) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: advice.into(), ..self }
+    }
+
+    pub(crate) fn with_sentence(self, sentence: String) -> Self {
+        Self { sentence: Some(sentence.into()), ..self }
     }
 
     pub(crate) fn pointing_at_key(self) -> Self {
@@ -119,11 +126,21 @@ impl Problem {
     }
 }
 
+/// A sentence about a key begins with that key, for which the command line substitutes its flag.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: found {}", self.heading(), self.found)?;
-        write!(f, ", expected {}", self.expected)?;
-        if self.advice.is_empty() { Ok(()) } else { write!(f, "; {}", self.advice) }
+        let Self { key, found, expected, .. } = self;
+        match (&self.sentence, self.kind) {
+            (Some(sentence), _) => f.write_str(sentence)?,
+            _ if *key == Path::default() => write!(f, "it must be {expected}, not {found}")?,
+            (_, Kind::UnknownKey) => write!(f, "there is no key `{key}`")?,
+            (_, Kind::NotSupported) => write!(f, "`{key}` is not supported by this version")?,
+            _ if found == "nothing" => write!(f, "`{key}` is missing: it needs {expected}")?,
+            _ => write!(f, "`{key}` cannot be {found}: it needs {expected}")?,
+        }
+        // The advice for a missing key names its table in the file.
+        let has_advice = !self.advice.is_empty() && self.kind != Kind::MissingKey;
+        if has_advice { write!(f, "; {}", self.advice) } else { Ok(()) }
     }
 }
 

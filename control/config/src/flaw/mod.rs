@@ -60,7 +60,9 @@ impl Flaw {
 
     /// The error for the key at `path`.
     pub fn at(self, path: Path) -> Problem {
-        Problem::new(Kind::BadValue, path, self.found, self.expected, self.advice)
+        let Self { found, expected, advice } = self;
+        let sentence = format!("it would have {found}, but needs {expected}");
+        Problem::new(Kind::BadValue, path, found, expected, advice).with_sentence(sentence)
     }
 }
 

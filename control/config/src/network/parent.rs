@@ -168,7 +168,7 @@ fn read_vlans(fields: &mut Fields<'_>) -> Option<Lan> {
             if has_vlan {
                 fields.forbid(&["native"], "with `vlan`", "with `trunk`");
             }
-            let expected = "vlan = 10 for one VLAN, or trunk = [10, 20] for several";
+            let expected = "a VLAN's number, or else `trunk` with several";
             fields.require(Keys::vlan, expected).map(Lan::Vlan)
         }
     }

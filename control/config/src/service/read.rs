@@ -26,7 +26,7 @@ impl ServiceConfig {
             fields.read_tables(Keys::ports, Listener::expand_short_form, ListenerConfig::read);
         let (floating, ports) = Floating::read(fields, name.as_deref().unwrap_or_default(), ports);
         if ports.is_empty() && mode == Mode::Vip && fields.values_are_valid() {
-            fields.report_missing("ports", "the service's ports, such as [{ target = 80 }]");
+            fields.report_missing("ports", "at least one port, such as 80");
         }
         let backends =
             fields.read_tables(Keys::backends, Backend::expand_short_form, Backend::read);

@@ -149,8 +149,8 @@ fn api_bodies_are_validated_like_the_configuration_file() {
     let body = json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
     let problems = NetworkConfig::from_json(body).unwrap_err();
     let messages: Vec<String> = problems.iter().map(Problem::to_string).collect();
-    assert!(messages[0].contains("subnet: unknown key") && messages[0].contains("`subnets`"));
-    assert!(messages[1].starts_with("mtu: wrong type: found float 1.5"), "{messages:?}");
+    assert_eq!(messages[0], "there is no key `subnet`; did you mean `subnets`?");
+    assert!(messages[1].starts_with("`mtu` cannot be float 1.5"), "{messages:?}");
     assert!(NetworkConfig::from_json(json!([])).is_err());
     assert!(PortConfig::from_json(json!({})).unwrap_err().len() == 3);
 }

@@ -412,6 +412,7 @@ impl ObjectValidator {
 
 fn name_in_use(name: &str, owner: &str) -> Problem {
     name_conflict("name", name, format!("a name not used by {owner}"))
+        .with_sentence(format!("{owner} has that name"))
 }
 
 fn vips(service: &ServiceConfig) -> Vec<Address> {

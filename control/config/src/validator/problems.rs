@@ -39,7 +39,9 @@ pub(super) fn unknown_reference_at<'n>(
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("add a {kind} called `{name}`"),
     };
-    name_conflict(key, name, format!("the name of a {kind}")).with_advice(advice)
+    name_conflict(key, name, format!("the name of a {kind}"))
+        .with_sentence(format!("there is no {kind} `{name}`"))
+        .with_advice(advice)
 }
 
 /// The error for a new object of this `kind`, if its name is taken or the `count` of existing
@@ -47,9 +49,12 @@ pub(super) fn unknown_reference_at<'n>(
 pub(super) fn check_name(kind: &str, name: &str, is_taken: bool, count: usize) -> Option<Problem> {
     if is_taken {
         let expected = format!("a name that no other {kind} has");
-        let problem = conflict("name", format!("`{name}` again"), expected);
+        let problem = conflict("name", format!("`{name}` again"), expected)
+            .with_sentence(format!("a {kind} `{name}` already exists"));
         return Some(problem.with_advice(format!("give this {kind} another name")));
     }
-    (count >= MAX_OBJECTS)
-        .then(|| conflict("name", "one more", format!("at most {MAX_OBJECTS} {kind}s")))
+    (count >= MAX_OBJECTS).then(|| {
+        let limit = format!("at most {MAX_OBJECTS} {kind}s");
+        conflict("name", "one more", &limit).with_sentence(format!("a host can have {limit}"))
+    })
 }

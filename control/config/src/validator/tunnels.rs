@@ -167,7 +167,8 @@ impl TunnelIndex {
         if self.underlay.is_none() {
             let found = format!("`{name}` without [underlay]");
             let expected = "an [underlay] to reach it through";
-            problems.push(conflict("name", found, expected).with_advice(UNDERLAY_ADVICE));
+            let problem = conflict("name", found, expected).with_advice(UNDERLAY_ADVICE);
+            problems.push(problem.with_sentence("a peer needs an [underlay]".to_owned()));
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", &peer.address, expected));
         }

@@ -351,7 +351,7 @@ fn local_network_named_like_a_cluster_network_stays_local() {
     assert!(node.model().networks.contains_key("db"));
     node.set_networks(&[app_network]);
     let result = node.daemon.create(Kind::Network, json!({ "name": "app", "driver": "bridge" }));
-    assert_refused(result, "network `app` is already defined by the cluster");
+    assert_refused(result, "network `app` already exists in the cluster");
 }
 
 #[test]
