@@ -144,7 +144,7 @@ fn upgrade_checks(daemon: &Daemon) -> impl Iterator<Item = Check> {
         )
     });
     let outdated = outdated_members(&daemon.cluster_view().members).into_iter().map(|name| {
-        Check::new("member", name).fail(
+        Check::new("host", name).fail(
             "it holds the cluster at a protocol version before that of heddle 0.6.0",
             "start this version on that host, or remove it with `heddle cluster rm`",
         )

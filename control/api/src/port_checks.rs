@@ -89,7 +89,7 @@ pub(crate) fn unlisted(switch: &Switch) -> impl Iterator<Item = Check> {
             let peer = model.peers.values().find(|peer| peer.id == id)?;
             let advice = remedy(reason).trim_end_matches('.');
             let fix = format!("{advice}; `heddle capture {}` shows the addresses", peer.spec.name);
-            let check = Check::new("site", &peer.spec.name);
+            let check = Check::new("peer", &peer.spec.name);
             Some(check.warn(format!("{packets} of its packets {cause}"), fix))
         })
     })

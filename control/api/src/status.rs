@@ -92,6 +92,10 @@ pub struct CardStatus {
 pub struct ContainerStatus {
     /// Its container's name, or else its own.
     pub name: String,
+    /// The name that `heddle show` prints and commands take. For a container in several networks,
+    /// it is `CONTAINER.NETWORK`.
+    #[serde(default)]
+    pub port: Option<String>,
     /// Its network.
     pub network: String,
     /// Its first address.
@@ -176,11 +180,14 @@ impl Status {
             status.problems.push(Check::new("service", names.replace(service)).fail(cause, fix));
         }
         status.problems.extend(crate::reload::file_checks(&status.file));
-        status.find_problems(daemon, &names);
+        status.find_problems(daemon);
+        for check in &mut status.problems {
+            check.rename(|text| names.replace(text));
+        }
         status
     }
 
-    fn find_problems(&mut self, daemon: &Daemon, names: &Labels) {
+    fn find_problems(&mut self, daemon: &Daemon) {
         for member in self.cluster.members.iter().filter(|member| member.state == Liveness::Dead) {
             self.problems.push(
                 Check::new("host", &member.name)
@@ -235,16 +242,13 @@ impl Status {
         checks.extend(port_checks::oversized(daemon.switch()));
         checks.extend(port_checks::unlisted(daemon.switch()));
         checks.extend(skipped_objects(daemon));
-        for mut check in checks.into_iter().filter(Check::is_problem) {
-            check.rename(|text| names.replace(text));
-            self.problems.push(check);
-        }
+        self.problems.extend(checks.into_iter().filter(Check::is_problem));
         for service in
             self.services.iter().filter(|service| service.ready == 0 && service.backends > 0)
         {
             self.problems.push(
                 Check::new("service", &service.name)
-                    .fail("no backend is ready", "see `heddle show services`"),
+                    .fail("no backend is up", "see `heddle show services`"),
             );
         }
     }
@@ -350,6 +354,7 @@ fn containers(
             name: Member::of_endpoint(model, endpoint)
                 .display_name()
                 .unwrap_or_else(|| endpoint.spec.name.clone()),
+            port: Some(names.replace(&endpoint.spec.name)),
             network: names.replace(&endpoint.spec.network),
             address: endpoint.addresses.first().map(ipnet::IpNet::addr),
             published: published.remove(&endpoint.spec.name).unwrap_or_default(),

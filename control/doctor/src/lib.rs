@@ -12,6 +12,7 @@
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
 //! | `spoofing`, `docker_networks` | endpoints whose packets anti-spoofing drops; separate Docker networks with one subnet |
 //! | `swarm_networks` | a swarm's networks that heddle does not serve, and the host's routes to the others |
+//! | `traefik` | containers whose port Traefik cannot find |
 //! | `node` | free disk space, and the input of `docker` and `membership`: the engine and its swarm, the cluster |
 //!
 //! This crate is internal to heddle, and its items can change in any version.
@@ -33,6 +34,7 @@ mod resolvers;
 mod setup;
 mod spoofing;
 mod swarm_networks;
+mod traefik;
 
 use std::io;
 use std::time::Duration;

@@ -91,6 +91,12 @@ impl Check {
         matches!(self.status, Status::Failed | Status::Warning)
     }
 
+    /// Its kind and subject, with the word that `heddle show` has for that kind.
+    pub fn label(&self) -> String {
+        let kind = if self.check == "endpoint" { "port" } else { &self.check };
+        format!("{kind} {}", self.subject)
+    }
+
     /// Passes its texts through `replace_names`.
     pub fn rename(&mut self, replace_names: impl Fn(&str) -> String) {
         for text in [&mut self.subject, &mut self.detail].into_iter().chain(&mut self.fix) {
@@ -103,27 +109,34 @@ impl Check {
     }
 }
 
+/// Passed checks are only counted, except with `{:#}`.
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label_of = |check: &Check| format!("{} {}", check.check, check.subject);
-        let widths = self.checks.iter().map(|check| label_of(check).chars().count());
-        let label_width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
         let order = [Status::Failed, Status::Warning, Status::Skipped, Status::Ok];
+        let order = order.into_iter().filter(|status| *status != Status::Ok || f.alternate());
         let with_status = |status| self.checks.iter().filter(move |check| check.status == status);
-        for check in order.into_iter().flat_map(with_status) {
+        let shown = Vec::from_iter(order.flat_map(with_status));
+        let widths = shown.iter().map(|check| check.label().chars().count());
+        let label_width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
+        for check in &shown {
             let status = match check.status {
                 Status::Ok => "ok",
                 Status::Warning => "warning",
                 Status::Failed => "FAILED",
                 Status::Skipped => "skipped",
             };
-            write!(f, "{status:7}  {:label_width$}  {}", label_of(check), check.detail)?;
+            write!(f, "{status:7}  {:label_width$}  {}", check.label(), check.detail)?;
             check.fix.iter().try_for_each(|fix| write!(f, ". Fix: {fix}"))?;
             writeln!(f)?;
         }
         let [ok, warnings, failed, skipped] =
             [Status::Ok, Status::Warning, Status::Failed, Status::Skipped].map(|s| self.count(s));
-        writeln!(f, "\n{ok} ok, {warnings} with warnings, {failed} failed, {skipped} skipped")
+        let gap = if shown.is_empty() { "" } else { "\n" };
+        let hint = if shown.len() < self.checks.len() { "; --all lists every check" } else { "" };
+        writeln!(
+            f,
+            "{gap}{ok} ok, {warnings} with warnings, {failed} failed, {skipped} skipped{hint}"
+        )
     }
 }
 
@@ -158,6 +171,22 @@ ok       kernel tun   available
 
 1 ok, 0 with warnings, 1 failed, 0 skipped
 "#;
-        assert_eq!(Report { checks }.to_string(), expected);
+        assert_eq!(format!("{:#}", Report { checks }), expected);
+    }
+
+    #[test]
+    fn passed_checks_are_only_counted() {
+        let mut report = Report { checks: vec![Check::new("kernel", "nftables").ok("available")] };
+        let expected = "1 ok, 0 with warnings, 0 failed, 0 skipped; --all lists every check\n";
+        assert_eq!(report.to_string(), expected);
+        report.checks.push(Check::new("daemon", "/a").skip("not running"));
+        report.checks.push(Check::new("endpoint", "vm").warn("waits", "start it"));
+        let expected = "\
+warning  port vm    waits. Fix: start it
+skipped  daemon /a  not running
+
+1 ok, 1 with warnings, 0 failed, 1 skipped; --all lists every check
+";
+        assert_eq!(report.to_string(), expected);
     }
 }

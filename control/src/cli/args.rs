@@ -293,7 +293,10 @@ pub(super) struct Doctor {
     /// The generator's cores, such as 2,3. Default: the last core.
     #[arg(long, value_name = "CORES", value_delimiter = ',', requires = "card")]
     pub(super) cores: Vec<usize>,
-    /// Print the checks as JSON; `heddle schema doctor` describes it.
+    /// Also list the checks that passed.
+    #[arg(short, long)]
+    pub(super) all: bool,
+    /// Print all checks as JSON; `heddle schema doctor` describes it.
     #[arg(long)]
     pub(super) json: bool,
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use api::show::cluster::View;
 use api::show::{Align, Table, Topic};
 use base::files::write_private;
 use clap::{Subcommand, ValueEnum};
@@ -12,6 +13,7 @@ use cluster::floating::{AddressRange, FloatingSettings};
 use cluster::ipam::allocator::Pool;
 use cluster::{Backup, Recovered, Rotated};
 use config::Seed;
+use dataplane::columns::escape_controls;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -47,7 +49,7 @@ pub(super) enum Cluster {
         #[arg(long)]
         force: bool,
     },
-    /// Show the cluster's members and their liveness as seen from this host.
+    /// Show the cluster's hosts and their liveness as seen from this host.
     Status {
         /// Print JSON.
         #[arg(long)]
@@ -121,14 +123,18 @@ pub(super) enum Role {
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
     let post = |action, body| post_action::<Value>(client, action, Some(&body)).map(drop);
     match command {
-        Cluster::Init => post("init", json!({})),
+        Cluster::Init => {
+            post("init", json!({}))?;
+            report_membership(client, "created a cluster")
+        }
         Cluster::Token { role, rotate } => {
             let body: Value =
                 post_action(client, "token", Some(&json!({ "role": role, "rotate": rotate })))?;
             print(body["token"].as_str().unwrap_or_default())
         }
         Cluster::Join { token, manager } => {
-            post("join", json!({ "token": token, "manager": manager }))
+            post("join", json!({ "token": token, "manager": manager }))?;
+            report_membership(client, "joined the cluster")
         }
         Cluster::Leave { force } => post("leave", json!({ "force": force })),
         Cluster::Promote { host } => post("appoint", json!({ "host": host, "role": "manager" })),
@@ -154,6 +160,28 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
         Cluster::Recover { from } => recover(client, from.as_deref()),
         Cluster::Status { json } => print_topic(client, Topic::Cluster, json, false),
     }
+}
+
+/// Writes to standard error, so that `$(heddle cluster init && heddle cluster token)` is the token.
+fn report_membership(client: &Client, action: &str) -> Result<(), Failure> {
+    let View { host, members, .. } =
+        serde_json::from_value(client.fetch("/v1/cluster")?).map_err(Failure::version_mismatch)?;
+    let Some(own) = members.iter().find(|member| Some(member.host) == host) else {
+        eprintln!("This host {action}.");
+        return Ok(());
+    };
+    let name = escape_controls(&own.name, &[]);
+    let role = if own.role == cluster::Role::Manager { "manager" } else { "worker" };
+    if members.len() > 1 {
+        eprintln!("{name} {action} as a {role}. The cluster has {} hosts.", members.len());
+        return Ok(());
+    }
+    let address = own.address;
+    eprintln!(
+        "{name} {action}, and is its {role}.\n\
+         To add a host, run `heddle cluster token` here, and `heddle cluster join TOKEN {address}` there."
+    );
+    Ok(())
 }
 
 fn warn_of_excluded_addresses(client: &Client, ranges: Vec<AddressRange>) -> Result<(), Failure> {

@@ -28,7 +28,11 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
         use_display_names(&Client::new(api)?, &mut checks);
     }
     let report = Report { checks };
-    let print_result = if options.json { print_json(&json!(report)) } else { print(&report) };
+    let print_result = match (options.json, options.all) {
+        (true, _) => print_json(&json!(report)),
+        (false, true) => print(format!("{report:#}")),
+        (false, false) => print(&report),
+    };
     // Failed checks must give a failure exit code even if the reader closed standard output early.
     match print_result {
         Err(error) if error != Failure::enough() => Err(error),

@@ -49,7 +49,7 @@ const TOPIC_HELP: [(Topic, &str); Topic::ALL.len()] = [
         Topic::Keys,
         "This host's certificate fingerprint and the state of key negotiation with each peer",
     ),
-    (Topic::Cluster, "Cluster members, their roles and their liveness"),
+    (Topic::Cluster, "The cluster's hosts, their roles and their liveness"),
     (Topic::Services, "Services: virtual IP addresses, ports and backends"),
     (Topic::Connections, "Tracked connections (conntrack)"),
     (Topic::Duplicates, "MAC addresses seen on more than one port, and the action taken"),

@@ -2,7 +2,7 @@
 
 use api::show::Align::{Left, Right};
 use api::show::{Align, Table, cluster, wrap};
-use api::status::{ContainerStatus, Status};
+use api::status::{CardStatus, ContainerStatus, Status};
 use client::Client;
 
 use super::{Failure, print, print_json};
@@ -26,11 +26,8 @@ pub(super) fn run(client: &Client, json: bool) -> Result<(), Failure> {
     let sections = [
         host(&status),
         networks(&status),
-        sites(&status),
-        cards(&status),
-        endpoints(&status, "host port", |row| row.is_host),
-        endpoints(&status, "container", is_container),
-        endpoints(&status, "guest", |row| row.is_guest),
+        peers(&status),
+        ports(&status),
         services(&status),
         holders(&status),
         problems(&status),
@@ -70,7 +67,7 @@ fn membership(cluster::View { host, members, .. }: &cluster::View) -> String {
 }
 
 fn networks(status: &Status) -> String {
-    let columns = [("network", Left), ("driver", Left), ("subnets", Left), ("containers", Right)];
+    let columns = [("network", Left), ("driver", Left), ("subnets", Left), ("ports", Right)];
     let rows = status.networks.iter().map(|network| {
         let flags = [
             (true, &*network.driver),
@@ -79,65 +76,63 @@ fn networks(status: &Status) -> String {
         ];
         let flags = flags.into_iter().filter_map(|(is_set, word)| is_set.then_some(word));
         let subnets = network.subnets.iter().map(|subnet| &subnet.prefix);
-        let containers =
-            status.containers.iter().filter(|row| row.network == network.name && is_container(row));
         [
             network.name.clone(),
             Vec::from_iter(flags).join(", "),
             list(subnets),
-            containers.count().to_string(),
+            network.endpoints.to_string(),
         ]
     });
     section(columns, rows, "networks")
 }
 
-fn sites(status: &Status) -> String {
-    let columns = ["site", "state", "address", "subnets"].map(|heading| (heading, Left));
+fn peers(status: &Status) -> String {
+    let columns = ["peer", "state", "address", "subnets"].map(|heading| (heading, Left));
     let rows = status.sites.iter().map(|row| {
         [row.name.clone(), row.state.text().to_owned(), list(row.address), list(&row.subnets)]
     });
     section(columns, rows, "peers")
 }
 
-fn cards(status: &Status) -> String {
-    let columns = ["card", "network", "device"].map(|heading| (heading, Left));
-    let rows = status.cards.iter();
-    section(
-        columns,
-        rows.map(|row| [&row.name, &row.network, &row.device].map(String::clone)),
-        "ports",
-    )
-}
-
-const fn is_container(row: &&ContainerStatus) -> bool {
-    !row.is_guest && !row.is_host
-}
-
-fn endpoints(
-    status: &Status,
-    kind: &'static str,
-    is_of_kind: fn(&&ContainerStatus) -> bool,
-) -> String {
-    let columns = [kind, "network", "address", "published", "rules"].map(|heading| (heading, Left));
-    let rows = Vec::from_iter(status.containers.iter().filter(is_of_kind)).into_iter().map(|row| {
-        let audit = if row.is_audit { ", audit" } else { "" };
-        let rules = row.rules.map(|count| format!("{count}{audit}"));
-        [
-            row.name.clone(),
-            row.network.clone(),
-            list(row.address),
-            list(&row.published),
-            list(rules),
-        ]
+/// Each kind has its own limit of rows, so that many containers do not hide the other ports.
+fn ports(status: &Status) -> String {
+    let columns = ["port", "kind", "network", "address", "published", "rules"];
+    let cards = status.cards.iter().map(|CardStatus { name, network, device }| {
+        [name.as_str(), &format!("device {device}"), network, "-", "-", "-"].map(str::to_owned)
     });
-    section(columns, rows, "ports")
+    let of_kind = |kind| {
+        let rows = status.containers.iter().filter(move |row| kind_of(row) == kind);
+        rows.map(port_row).collect()
+    };
+    let kinds = [cards.collect(), of_kind("host"), of_kind("container"), of_kind("guest")];
+    grouped_section(columns.map(|heading| (heading, Left)), kinds, "ports")
+}
+
+const fn kind_of(row: &ContainerStatus) -> &'static str {
+    match (row.is_host, row.is_guest) {
+        (true, _) => "host",
+        (false, true) => "guest",
+        (false, false) => "container",
+    }
+}
+
+fn port_row(row: &ContainerStatus) -> [String; 6] {
+    let audit = if row.is_audit { ", audit" } else { "" };
+    [
+        row.port.as_ref().unwrap_or(&row.name).clone(),
+        kind_of(row).to_owned(),
+        row.network.clone(),
+        list(row.address),
+        list(&row.published),
+        list(row.rules.map(|count| format!("{count}{audit}"))),
+    ]
 }
 
 fn services(status: &Status) -> String {
     let columns =
         ["service", "network", "address", "published", "backends"].map(|heading| (heading, Left));
     let rows = status.services.iter().map(|row| {
-        let backends = format!("{} of {} ready", row.ready, row.backends);
+        let backends = format!("{} of {} up", row.ready, row.backends);
         let role =
             row.holds_vips.map_or("", |holds| if holds { " (active)" } else { " (standby)" });
         let address = list(row.address) + role;
@@ -162,8 +157,8 @@ fn problems(status: &Status) -> String {
         return "Nothing needs attention.".to_owned();
     }
     let mut text = "Needs attention:\n".to_owned();
-    for doctor::Check { check, subject, detail, fix, .. } in status.problems.iter().take(MAX_ROWS) {
-        text += &wrap(&format!("- {check} {subject}: {detail}. Fix: {}", list(fix)));
+    for check in status.problems.iter().take(MAX_ROWS) {
+        text += &wrap(&format!("- {}: {}. Fix: {}", check.label(), check.detail, list(&check.fix)));
     }
     if status.problems.len() > MAX_ROWS {
         text += &format!("and {} more: heddle status --json", status.problems.len() - MAX_ROWS);
@@ -173,19 +168,32 @@ fn problems(status: &Status) -> String {
 
 fn section<const N: usize>(
     columns: [(&'static str, Align); N],
-    rows: impl ExactSizeIterator<Item = [String; N]>,
+    rows: impl Iterator<Item = [String; N]>,
     topic: &str,
 ) -> String {
-    let count = rows.len();
+    grouped_section(columns, [rows.collect()], topic)
+}
+
+/// One table with the first rows of each group.
+fn grouped_section<const N: usize>(
+    columns: [(&'static str, Align); N],
+    groups: impl IntoIterator<Item = Vec<[String; N]>>,
+    topic: &str,
+) -> String {
     let mut table = Table::new(&columns, "");
-    let shown = if count == MAX_ROWS + 1 { count } else { MAX_ROWS };
-    for row in rows.take(shown) {
-        table.row(row);
+    let (mut total, mut omitted) = (0, 0);
+    for rows in groups {
+        let shown = if rows.len() <= MAX_ROWS + 1 { rows.len() } else { MAX_ROWS };
+        total += rows.len();
+        omitted += rows.len() - shown;
+        for row in rows.into_iter().take(shown) {
+            table.row(row);
+        }
     }
-    match count {
-        0 => String::new(),
-        _ if count <= shown => table.to_string(),
-        _ => format!("{table}and {} more: heddle show {topic}\n", count - MAX_ROWS),
+    match (total, omitted) {
+        (0, _) => String::new(),
+        (_, 0) => table.to_string(),
+        _ => format!("{table}and {omitted} more: heddle show {topic}\n"),
     }
 }
 

@@ -55,7 +55,7 @@ fn a_device_with_a_configured_address_stays_shared_with_a_warning() {
     host.run("ip address add 2001:db8::1/64 dev vm0 valid_lft 600 preferred_lft 600");
     host.run(CREATE_PORT);
     assert_isolated(host);
-    host.run("! (heddle doctor; true) | grep -v ^ok | grep -e isolation -e heddle-ports");
+    host.run("! (heddle doctor; true) | grep -e isolation -e heddle-ports");
     for (add, remove) in [
         ("ip address add 198.51.100.1/24 dev vm0", "ip -4 address flush dev vm0"),
         (
@@ -67,7 +67,7 @@ fn a_device_with_a_configured_address_stays_shared_with_a_warning() {
         wait_until_shared(host);
         host.retry("(heddle doctor; true) | grep '^warning *isolation vm .*198.51.100.1'");
         host.run(remove);
-        host.retry("! (heddle doctor; true) | grep isolation");
+        host.retry("! (heddle doctor --all; true) | grep isolation");
         assert_isolated(host);
     }
     assert_eq!(host.run("grep -c 'WARN.*198.51.100.1 on `vm0`' /var/log/heddle"), "2");

@@ -277,7 +277,7 @@ fn vxlan_switches_between_udp_sockets_and_the_kernel_device_as_offload_is_toggle
     let offloaded_ports = || testbed.on(0).show("flows")["ports"].as_array().unwrap().len();
     wait_until("the port is offloaded", || offloaded_ports() >= 2);
     let mut stream = open_offloaded(&testbed, V4);
-    assert_contains(&stdout_on_host(&testbed, &["doctor"]), "no conflict for VXLAN");
+    assert_contains(&stdout_on_host(&testbed, &["doctor", "--all"]), "no conflict for VXLAN");
     testbed
         .host(0)
         .exec(&format!("ip -netns {} link delete vxlan-4789", testbed.host(0).own_netns()));

@@ -123,7 +123,7 @@ fn the_api_refuses_keys_that_could_have_no_effect() {
 fn show_rules_says_that_an_empty_list_denies_everything() {
     let testbed = Testbed::start(Plan::new().network("web", "").port("a", "acl = []"));
     let text = testbed.run("show rules");
-    assert_contains(&text, "endpoint a has an empty `acl`: all is denied");
+    assert_contains(&text, "port a has an empty `acl`: all is denied");
     assert!(!text.contains("everything is allowed"), "{text}");
 }
 

@@ -12,7 +12,7 @@ fn commands_and_the_log_use_dockers_names() {
     host.start_heddle();
     wait_within("the plugin is installed", CONVERGENCE_TIMEOUT, || {
         let line = host.run(
-            "heddle doctor > /tmp/report; grep 'plugin heddle:swarm\\|docker /run' /tmp/report",
+            "heddle doctor --all > /tmp/report; grep 'plugin heddle:swarm\\|docker /run' /tmp/report",
         );
         assert!(!line.contains("Fix"), "{line}");
         line.starts_with("ok")
@@ -40,14 +40,17 @@ fn commands_and_the_log_use_dockers_names() {
             "Host host-a, 192.0.2.11 on eth0",
             "Engines Docker ",
             "back_end bridge, internal",
+            "api.back_end container back_end",
             "8080/tcp",
-            "8081/tcp 1 of 1 ready",
+            "8081/tcp 1 of 1 up",
             "Nothing needs attention",
         ],
     );
     assert!(status.lines().count() <= 24, "{status}");
     assert_eq!(host.run("heddle show drops"), "nothing was dropped");
     check_tables(host);
+    check_shown_names(host);
+    check_traefik_labels(host);
     host.run("docker exec -d api ping -4 -c 100 -i 0.1 db");
     assert_contains(&host.run("timeout 20 heddle capture db icmp --count 2"), " db in, ");
     assert_contains(&host.run("timeout 20 heddle trace port db --count 1"), "db in web");
@@ -59,7 +62,7 @@ fn commands_and_the_log_use_dockers_names() {
     assert_contains(&unpublished, "the host's kernel handles this packet");
 
     host.run("docker rm --force db");
-    host.retry("heddle status | grep '^- service front: no backend is ready'");
+    host.retry("heddle status | grep '^- service front: no backend is up'");
     host.run("heddle service rm front && docker rm --force api && docker network rm web");
     let log = host.run("cat /var/log/heddle");
     assert_contains_all(
@@ -67,6 +70,42 @@ fn commands_and_the_log_use_dockers_names() {
         &["removed kind=endpoint name=\"db\"", "removed kind=network name=\"web\""],
     );
     assert!(!log.contains("docker-"), "{log}");
+}
+
+/// `status` and `show` print the same names, and commands take them.
+fn check_shown_names(host: &Machine) {
+    let names = host.run("heddle status | awk '$2 == \"container\" { print $1 }' | sort");
+    assert_eq!(names, "api.back_end\napi.web\ndb");
+    assert_eq!(host.run("heddle show ports | awk '/^(api|db)/ { print $1 }' | sort"), names);
+    for name in names.lines() {
+        host.run(&format!("heddle endpoint inspect {name} && heddle observe --recent {name}"));
+    }
+    host.run("heddle explain tcp api.web db:80");
+    host.run("heddle service create second --network web --port 80 --backend api.web");
+    host.retry("heddle status | grep '^second .* 1 of 1 up'");
+    host.run("heddle service update second --backend-add db --backend-rm api.web");
+    host.run("heddle service update second --backend-add api.web --backend-rm db");
+    host.retry("heddle status | grep '^second .* 1 of 1 up'");
+    host.run("heddle service drain second api.web && heddle service rm second");
+}
+
+/// Traefik takes a container's port from a label, or else from those that the engine lists.
+fn check_traefik_labels(host: &Machine) {
+    let router = "-l 'traefik.http.routers.a.rule=Host(`a`)'";
+    for (name, flags) in [
+        ("unlabelled", "--network web"),
+        ("labelled", "--network web -l traefik.http.services.a.loadBalancer.server.port=80"),
+        ("disabled", "--network web -l traefik.enable=false"),
+        ("bridged", ""),
+    ] {
+        host.run(&format!("docker run -d --name {name} --expose 80 {router} {flags} web"));
+    }
+    let ports = host.run("docker inspect -f '{{len .NetworkSettings.Ports}}' unlabelled bridged");
+    assert_eq!(ports, "0\n1");
+    let warning = host.retry("(heddle doctor; true) | grep '^warning *traefik'");
+    assert_eq!(warning.lines().count(), 1, "{warning}");
+    assert_contains_all(&warning, &["traefik unlabelled", "loadbalancer.server.port=PORT"]);
+    host.run("docker rm --force unlabelled labelled disabled bridged");
 }
 
 fn check_tables(host: &Machine) {

@@ -74,8 +74,8 @@ fn the_host_keeps_its_routes_to_the_site_and_still_serves_the_network() {
     };
     check_network();
     check_site();
-    assert_contains(&host.run("heddle doctor || true"), "route_swarm_subnets = true");
-    host.run("(heddle doctor || true) | grep '^ok *firewall 10.0.1.0/24'");
+    assert_contains(&host.run("heddle doctor --all || true"), "route_swarm_subnets = true");
+    host.run("(heddle doctor --all || true) | grep '^ok *firewall 10.0.1.0/24'");
     assert_contains(&host.run("heddle explain tcp task 10.0.1.1:80"), "it is for the host");
 
     host.run("nft 'table ip site { chain f { type filter hook forward priority 0; ip saddr 10.0.1.5 drop; }; }'");

@@ -59,7 +59,7 @@ fn a_named_device_wins_and_the_log_and_doctor_name_its_line() {
     assert_contains(&host.error_of("heddle setup --underlay eth1"), "has another [underlay]");
     host.start_heddle();
     report_data_path(host, "192.0.2.11", "192.0.2.11");
-    host.run("! (heddle doctor; true) | grep 'data path'");
+    host.run("! (heddle doctor --all; true) | grep 'data path'");
 
     report_data_path(host, "198.51.100.11", "192.0.2.11");
     let advice = format!("'delete `device = \"eth0\"` from \\[underlay\\] in {CONFIG}'");
@@ -69,7 +69,7 @@ fn a_named_device_wins_and_the_log_and_doctor_name_its_line() {
 
     host.run(&format!("sed -i '/^device/d' {CONFIG} && heddle reload"));
     wait_for_underlay(host, "eth1", "198.51.100.11");
-    host.run("! (heddle doctor; true) | grep 'data path'");
+    host.run("! (heddle doctor --all; true) | grep 'data path'");
 }
 
 /// The cluster is formed over IPv4 on the LAN, and then moves to IPv6 on a device without Ethernet.

@@ -127,5 +127,6 @@ fn rules_and_the_isolation_of_a_device_hold_and_doctor_names_what_is_missing() {
     let is_warning = |line: &&str| line.starts_with("warning");
     let warnings = Vec::from_iter(report.lines().filter(is_warning)).join("\n");
     assert_contains_all(&warnings, &["kernel bpf", "Workers forward all packets"]);
+    let report = host.run("heddle doctor --json; true");
     assert!(!report.contains("isolation") && !report.contains("endpoint"), "{report}");
 }

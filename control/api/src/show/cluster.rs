@@ -132,8 +132,8 @@ impl View {
         let local_marker = |host| if self.host == Some(host) { " (this host)" } else { "" };
         let age_suffix = |time: Option<u64>| time.map_or(String::new(), |time| format!(" {time}s"));
         Table::builder(&self.members, "this host is not in a cluster")
-            .left("host", |member| member.host)
-            .left("name", |member| format!("{}{}", member.name, local_marker(member.host)))
+            .left("id", |member| member.host)
+            .left("host", |member| format!("{}{}", member.name, local_marker(member.host)))
             .left("role", role_cell)
             .left("state", |member| {
                 format!("{}{}", member.state.name(), age_suffix(member.state_for))

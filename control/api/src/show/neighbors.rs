@@ -42,7 +42,7 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        Table::builder(&self.neighbors, "no neighbours: there is no overlay network")
+        Table::builder(&self.neighbors, "no neighbors: there is no overlay network")
             .left("network", |neighbor| &neighbor.network)
             .left("address", |neighbor| &neighbor.address)
             .left("mac", |neighbor| &neighbor.mac)

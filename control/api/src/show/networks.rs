@@ -125,7 +125,7 @@ impl View {
             .left("subnets", |network| join_subnets(network, |subnet| Some(&subnet.prefix)))
             .left("gateways", |network| join_subnets(network, |subnet| subnet.gateway.as_deref()))
             .right("mtu", |network| network.mtu)
-            .right("endpoints", |network| network.endpoints)
+            .right("ports", |network| network.endpoints)
             .left("flags", |network| or_dash(Some(network.flags_cell())))
             .left("host routes", |network| {
                 join_subnets(network, |subnet| subnet.host_route.as_deref())

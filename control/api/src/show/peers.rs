@@ -83,7 +83,7 @@ impl View {
             .left("peer", |peer| &peer.name)
             .left("address", |peer| &peer.address)
             .left("networks", |peer| peer.networks.join(" "))
-            .right("endpoints", |peer| peer.endpoints)
+            .right("remotes", |peer| peer.endpoints)
             .right("mtu", |peer| peer.mtu)
             .right("path mtu", |peer| or_dash(peer.path.map(|path| path.mtu)))
             .left("path", Peer::state_cell)
@@ -92,7 +92,7 @@ impl View {
             .count("tx packets", |peer| peer.tx_packets)
             .count("tx bytes", |peer| peer.tx_bytes)
             .count("drops", |peer| peer.drops)
-            .details(&["mtu", "rx bytes", "tx bytes", "endpoints"])
+            .details(&["mtu", "rx bytes", "tx bytes", "remotes"])
             .build()
     }
 }

@@ -115,8 +115,8 @@ impl Port {
             (State::Serving, reason) if self.kind == config::PortConfig::GUEST_KIND => {
                 reason.as_deref().unwrap_or("guest attached").to_owned()
             }
-            (State::Serving, None) => "serving".to_owned(),
-            (State::Serving, Some(reason)) => format!("serving, but {reason}"),
+            (State::Serving, None) => "up".to_owned(),
+            (State::Serving, Some(reason)) => format!("up, but {reason}"),
             (State::Waiting, None) => "waiting".to_owned(),
             (State::Waiting, Some(reason)) => format!("waiting: {reason}"),
         }

@@ -137,7 +137,7 @@ impl View {
         }
         let table = Table::builder(&self.rules, "no access rules: everything is allowed")
             .left("network", |row| &row.network)
-            .left("endpoint", |row| row.endpoint.as_deref().unwrap_or("all"))
+            .left("port", |row| row.endpoint.as_deref().unwrap_or("all"))
             .right("number", |row| row.number)
             .left("rule", Row::annotated)
             .right("hits", |row| row.hits)
@@ -149,8 +149,8 @@ impl View {
 impl fmt::Display for EmptyList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name, others) = match &self.endpoint {
-            Some(endpoint) => ("endpoint", endpoint, "its network"),
-            None => ("network", &self.network, "an endpoint"),
+            Some(endpoint) => ("port", endpoint, "its network"),
+            None => ("network", &self.network, "a port"),
         };
         write!(f, "{kind} {name} has an empty `acl`: all is denied that no rule of {others} allows")
     }

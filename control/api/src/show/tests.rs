@@ -38,20 +38,20 @@ fn ports_are_sorted_and_shown_with_their_state() {
     let changes =
         [waiting_port, json!({}), json!({ "name": "c", "io": "af_packet" }), low_mtu_port];
     let expected = "\
-PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE                       I/O
-a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving                     -
-b     web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace       -
-c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving                     af_packet
-d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving, but its MTU is 67  af_packet
+PORT  NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE                  I/O
+a     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  up                     -
+b     web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace  -
+c     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  up                     af_packet
+d     web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  up, but its MTU is 67  af_packet
 ";
     let body = json!({ "ports": rows(port, changes) });
     assert_eq!(render(Topic::Ports, body.clone()), expected);
     let short = "\
 PORT  NETWORK  ADDRESSES                   RX PACKETS  TX PACKETS  DROPS  STATE
-a     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving
+a     web      10.0.9.65/24 fd00:9::65/64           1          12      0  up
 b     web      -                                    1          12      0  waiting: no namespace
-c     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving
-d     web      10.0.9.65/24 fd00:9::65/64           1          12      0  serving, but its MTU is 67
+c     web      10.0.9.65/24 fd00:9::65/64           1          12      0  up
+d     web      10.0.9.65/24 fd00:9::65/64           1          12      0  up, but its MTU is 67
 ";
     assert_eq!(Topic::Ports.shown(body).unwrap().to_string(), short);
 }
@@ -84,11 +84,11 @@ fn networks_are_shown_with_their_vlans_and_flags() {
         [plain_network, json!({ "name": "web", "subnets": subnets }), vlan_network, trunk_network],
     );
     let expected = "\
-NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS                           HOST ROUTES
-plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source  -
-web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -                               -
-lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -                               -
-all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source                      -
+NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  PORTS  FLAGS                           HOST ROUTES
+plain    api     bridge  -                          -                        -                   9000      0  internal, isolated, any source  -
+web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500    257  -                               -
+lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500    257  -                               -
+all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500    257  any source                      -
 ";
     assert_eq!(render(Topic::Networks, json!({ "networks": networks })), expected);
 }
@@ -127,8 +127,8 @@ fn peer_and_sa_tables_show_traffic_counters() {
         "mtu": 1450, "rx_packets": 1, "rx_bytes": 98, "tx_packets": 12, "tx_bytes": 3456, "drops": 0,
     });
     let expected = "\
-PEER    ADDRESS     NETWORKS  ENDPOINTS   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS
-host-b  192.0.2.12  db web           67  1450         -  -              1        98          12      3456      0
+PEER    ADDRESS     NETWORKS  REMOTES   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS
+host-b  192.0.2.12  db web         67  1450         -  -              1        98          12      3456      0
 ";
     assert_eq!(render(Topic::Peers, json!({ "peers": [peer] })), expected);
     assert_eq!(render(Topic::Peers, json!({ "peers": [] })), "no peers\n");
@@ -178,10 +178,10 @@ fn cluster_members_are_shown_with_their_roles() {
         [member(1, "manager", "alive"), member(2, "manager", "alive"), member(3, "worker", "dead")];
     let text = render_cluster(&members);
     let expected = [
-        "HOST  NAME                ROLE                 STATE      ADDRESS         FINGERPRINT",
-        "1     host-1              manager, leader      alive 67s  192.0.2.1:7946",
-        "2     host-2 (this host)  manager (promoting)  alive      192.0.2.2:7946",
-        "3     host-3              worker               dead 67s   192.0.2.3:7946",
+        "ID  HOST                ROLE                 STATE      ADDRESS         FINGERPRINT",
+        "1   host-1              manager, leader      alive 67s  192.0.2.1:7946",
+        "2   host-2 (this host)  manager (promoting)  alive      192.0.2.2:7946",
+        "3   host-3              worker               dead 67s   192.0.2.3:7946",
     ];
     assert_eq!(Vec::from_iter(text.lines().flat_map(|line| line.split("  sha").next())), expected);
     (members[1]["decides"], members[1]["state"]) = (true.into(), "dead".into());

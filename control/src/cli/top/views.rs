@@ -159,7 +159,7 @@ fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
     let pairs = samples.pair_objects(|view| &*view.ports, |port| &*port.name);
     let rows = pairs.filter(|pair| !api::show::is_internal(&pair.latest.name)).map(|pair| {
         let port = pair.latest;
-        let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
+        let state = if port.state == ports::State::Serving { "up" } else { "waiting" };
         let cells = vec![
             Cell::text(&port.name),
             Cell::text(&port.network),

@@ -7,7 +7,7 @@ use super::*;
 /// Waits for a line of the report with this status and name that contains `text`.
 fn wait_for_check(host: &Machine, status: &str, name: &str, text: &str) {
     host.retry(&format!(
-        "{{ heddle doctor; true; }} | grep '^{status} *{name} ' | grep -F '{text}'"
+        "{{ heddle doctor --all; true; }} | grep '^{status} *{name} ' | grep -F '{text}'"
     ));
 }
 
@@ -18,7 +18,10 @@ fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
     let checks = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
-    assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({checks}) '")), "5");
+    assert_eq!(
+        b.run(&format!("{{ heddle doctor --all; true; }} | grep -cE '^ok +({checks}) '")),
+        "5"
+    );
     a.run("heddle cluster promote host-b");
     wait_for_check(a, "warning", "quorum voters", "too few voters: with 2");
     a.run("heddle cluster demote host-b");
@@ -34,6 +37,23 @@ fn doctor_reports_quorum_clock_certificate_and_disk_problems() {
 
     a.run(&format!("mount -t tmpfs -o size=2m full {STATE_DIRECTORY} && ! cat /dev/zero > {STATE_DIRECTORY}/ballast"));
     wait_for_check(a, "FAILED", &format!("disk {STATE_DIRECTORY}"), "the disk is full");
+}
+
+#[test]
+fn init_and_join_say_what_they_did_and_passed_checks_are_only_counted() {
+    let testbed = start_hosts::<2>();
+    let [a, b] = &testbed.hosts;
+    // Standard output stays empty, for scripts that go on to print the token.
+    assert_eq!(a.run("heddle cluster init 2> /tmp/said"), "");
+    let expected = ["host-a created a cluster", "`heddle cluster join TOKEN 192.0.2.11:7950`"];
+    assert_contains_all(&a.run("cat /tmp/said"), &expected);
+    let said = b.run(&format!("{} 2>&1", join_command(a, "worker")));
+    assert_eq!(said, "host-b joined the cluster as a worker. The cluster has 2 hosts.");
+
+    let passed = |report: &str| report.lines().filter(|line| line.starts_with("ok ")).count();
+    let [short, all] = ["", "--all"].map(|flag| b.run(&format!("heddle doctor {flag}; true")));
+    assert!(passed(&short) == 0 && short.ends_with("; --all lists every check"), "{short}");
+    assert!(passed(&all) > 5 && all.contains(&format!("\n{} ok, ", passed(&all))), "{all}");
 }
 
 #[test]

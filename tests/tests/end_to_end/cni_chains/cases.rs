@@ -68,7 +68,7 @@ fn a_container_that_has_ended_without_del_blocks_nothing() {
     let list = list("pods", "", merge_json(ipam, port_mapping()), &[]);
     for pod in ["old", "old", "new"] {
         host.create_pod(pod);
-        host.machine().retry("! heddle show ports | grep '^cni-.* serving'");
+        host.machine().retry("! heddle show ports | grep '^cni-.* up\\b'");
         host.add(pod, &list);
         host.assert_reaches("router", (HOST_IP, 8080));
         host.run(&format!("ip netns delete {pod}"));

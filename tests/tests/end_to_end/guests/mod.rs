@@ -118,7 +118,7 @@ impl<'a> Hosts<'a> {
 
     /// The output of `heddle doctor`, whatever it finds.
     fn doctor(&self, host: usize) -> String {
-        let output = self.hosts[host].output(&mut self.on(host).command("doctor"));
+        let output = self.hosts[host].output(&mut self.on(host).command("doctor --all"));
         String::from_utf8(output.stdout).unwrap()
     }
 

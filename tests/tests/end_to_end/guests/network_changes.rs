@@ -66,7 +66,7 @@ fn one_command_moves_a_guest_and_its_default_mac_address_outlasts_a_restart() {
     add_addresses(&guest, "eth0", &[address(2), ip("10.0.8.2")]);
     guest.wait_for_ping(address(1));
     let status = client.run("status");
-    assert!(status.contains("\nGUEST ") && !status.contains("\nCONTAINER "), "{status}");
+    assert!(status.contains("\nvm    guest ") && !status.contains(" container "), "{status}");
 
     client.run("endpoint update vm --network other");
     guest.wait_for_ping(ip("10.0.8.1"));

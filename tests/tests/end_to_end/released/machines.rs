@@ -42,7 +42,7 @@ fn a_swarm_manager_opens_its_files(release: &Release) {
     start_with_plugin(host);
 
     // No machine has the first backend's address, so only stored results can make it ready.
-    host.retry("heddle status | grep '10.78.0.100 (active) .* 1 of 2 ready'");
+    host.retry("heddle status | grep '10.78.0.100 (active) .* 1 of 2 up'");
     host.retry("heddle status | grep '^192.0.2.50  *host-a  *front'");
     assert_contains(&host.run("heddle service inspect machines"), "draining");
     assert_contains(&host.run("heddle endpoint inspect vm"), "02:42:0a:4e:00:01");

@@ -75,7 +75,7 @@ impl Swarm {
         let mut commands = vec![(MANAGER, tasks)];
         commands.extend(self.layout.hosts().map(|host| (host, containers)));
         if self.driver == Driver::Heddle {
-            for line in ["heddle show services", "heddle doctor | grep -v ^ok"] {
+            for line in ["heddle show services", "heddle doctor"] {
                 commands.extend(self.layout.hosts().map(|host| (host, line)));
             }
         }

@@ -219,7 +219,7 @@ fn the_underlay_is_the_data_path_while_the_node_is_in_the_swarm() {
     second.run("docker exec client ip link show eth0 | grep 'mtu 1330'");
 
     second.run("docker rm --force client && docker swarm leave");
-    second.retry("heddle show ports | grep '^eth0 .*serving'");
+    second.retry("heddle show ports | grep '^eth0 .* up\\b'");
 }
 
 #[test]

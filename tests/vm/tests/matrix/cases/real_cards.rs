@@ -66,10 +66,10 @@ pub(crate) fn guide_for_real_cards(guest: &Guest) {
             report_count += 1;
         } else if command.contains("doctor --config") {
             // The wire has no name server.
-            let checks = run(host, &format!("{command} | grep -v '^FAILED *resolver'"));
+            let checks = run(host, &format!("{command} --all | grep -v '^FAILED *resolver'"));
             assert!(checks.contains("device eth2") && !checks.contains("FAILED"), "{checks}");
         } else if command.contains("doctor --card") {
-            let checks = run(host, command);
+            let checks = run(host, &format!("{command} --all"));
             assert!(
                 ["eth1 queues", "eth2 interrupts", "ethtool -L eth1"]
                     .iter()
