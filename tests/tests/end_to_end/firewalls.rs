@@ -307,7 +307,7 @@ fn check_lan_routing(has_host_port: bool) {
     assert!(!has_advice());
     assert_contains(&testbed.error_of("endpoint update card --lan=false"), "`lan = true`");
     testbed.run("network create closed --subnet 10.0.9.0/24 --gateway 10.0.9.1 --internal");
-    assert_contains(&testbed.error_of("endpoint update card --network closed"), "route_lan");
+    assert_contains(&testbed.error_of("endpoint update card --network closed"), "--route-lan");
     let mut stream = open(&lan, (OUTSIDE_IPS[0], PORT));
     testbed.run("endpoint update card --route-lan=false");
     let drops = testbed.drops("lan_not_routed");

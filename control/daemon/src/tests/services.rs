@@ -7,11 +7,11 @@ fn api_request_cannot_set_the_owner_host_of_a_service() {
     let mut node = TestDaemon::new(WEB_TOML);
     let ports = json!([{ "target": 80 }]);
     let body = json!({ "name": "s", "network": "web", "ports": ports, "host": "b" });
-    assert_refused(node.daemon.create(Kind::Service, body), "a key of [[service]]");
+    assert_refused(node.daemon.create(Kind::Service, body), "there is no key `host`");
     node.add(Kind::Service, json!({ "name": "s", "network": "web", "ports": ports }));
     assert_refused(
         node.daemon.update(Kind::Service, "s", json!({ "host": "c" })),
-        "a key of [[service]]",
+        "there is no key `host`",
     );
     assert_eq!(node.daemon.inspect(Kind::Service, "s").unwrap()["origin"], "api");
 }

@@ -19,7 +19,7 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     let create_command =
         format!("endpoint create again --network app --netns {netns} --address {}", addresses[0]);
     assert_contains(&testbed.on(1).error_of(&*create_command), "is allocated to `host-1`");
-    assert_contains(&testbed.on(0).error_of("network rm app"), "(app-0)");
+    assert_contains(&testbed.on(0).error_of("network rm app"), "(endpoint `app-0`)");
 
     testbed.on(0).run("endpoint rm app-0");
     assert_contains(&testbed.on(0).error_of("network rm app"), "`host-2`, `host-3`");
