@@ -10,7 +10,7 @@ use keys::{Difference, End, PeerId, Rejection};
 use model::objects::{Model, Peer};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use switch::keepalive::Fault;
+use switch::liveness::Fault;
 
 /// One site.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -97,7 +97,7 @@ fn sites(daemon: &Daemon) -> Vec<Site<'_>> {
     let sites = peers.filter_map(|peer| {
         let keys = keys.remove(&PeerId::from(&**peer))?;
         let address = switch.peer_paths().address(peer);
-        let state = match switch.tunnels.tunnel_fault(peer.id) {
+        let state = match switch.peer_paths().liveness(peer.id).site_fault() {
             _ if address.is_none() => SiteState::Waiting,
             _ if keys.sending.is_none() => SiteState::NoKeys,
             None => SiteState::Up,

@@ -41,7 +41,6 @@ pub(crate) mod swarm;
 mod swarm_ipv6;
 mod swarm_node;
 pub(crate) mod tasks;
-mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Instant;
@@ -211,8 +210,6 @@ impl ClusterSync {
 
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
         let now = Instant::now();
-        let state = &mut self.state;
-        state.tunnels.tick(&local.switch, &state.shared.view, &state.hosts, now);
         self.probe_data_paths(local);
         self.expire_grace(local, now);
         self.reconcile_allocations(local);
@@ -237,7 +234,6 @@ impl ClusterSync {
         let departed_hosts = departed_records.map(|(host, _)| host).collect();
         self.services.retain_hosts(shares_network);
         state.hosts.retain_members(&view);
-        state.tunnels.invalidate();
         state.swarm.retain_networks(&view);
         let has_left_swarm = view.members.is_empty() && state.is_swarm_node(local);
         let old_shortages = state.shared.catalog.shortages.clone();
@@ -289,7 +285,6 @@ impl ClusterSync {
             _ => return,
         }
         self.topology.requeue_endpoints(local, &self.state, [host]);
-        self.state.tunnels.invalidate();
         // A host's swarm tasks and health check results apply only while it is alive, so recompute
         // all remote services.
         self.services.force_resolve();
@@ -297,10 +292,10 @@ impl ClusterSync {
 
     /// Probes the data paths of unreachable hosts, and removes the endpoints of those that do not
     /// answer.
-    fn probe_data_paths(&mut self, local: &LocalState) {
-        let ClusterState { hosts, shared, tunnels, .. } = &mut self.state;
+    fn probe_data_paths(&mut self, local: &mut LocalState) {
+        let ClusterState { hosts, shared, .. } = &mut self.state;
         let given_up = hosts.data_paths.end_round(&local.switch, &shared.view);
-        tunnels.send(&local.switch, hosts.data_paths.probes(&local.switch, &shared.view));
+        local.switch.send_to_peers(hosts.data_paths.probes(&local.switch, &shared.view));
         if !given_up.is_empty() {
             self.topology.requeue_endpoints(local, &self.state, given_up);
             self.services.force_resolve();

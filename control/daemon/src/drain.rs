@@ -1,28 +1,20 @@
 //! Takes this host out of service: for `heddle drain`, for a swarm's drain, and before a stop.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use base::state_files::DRAINED;
 use cluster::Liveness;
-use protocols::guest::Event;
-use protocols::guest::notice::Notice;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{Daemon, Error};
 
-const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-
 #[derive(Debug)]
 pub(crate) struct Drain {
     is_requested: bool,
     is_stopping: bool,
-    /// The static peers whose last notice said that they are drained.
-    drained_peers: BTreeSet<String>,
-    next_notices: Instant,
 }
 
 /// The body of `/v1/drain`.
@@ -41,12 +33,7 @@ pub struct DrainProgress {
 
 impl Drain {
     pub(crate) fn restore(state_dir: &Path) -> Result<Self, Error> {
-        Ok(Self {
-            is_requested: DRAINED.load(state_dir)?.unwrap_or(false),
-            is_stopping: false,
-            drained_peers: BTreeSet::new(),
-            next_notices: Instant::now(),
-        })
+        Ok(Self { is_requested: DRAINED.load(state_dir)?.unwrap_or(false), is_stopping: false })
     }
 }
 
@@ -58,7 +45,7 @@ impl Daemon {
             path: state_dir.join(DRAINED.name),
             source,
         })?;
-        (self.drain.is_requested, self.drain.next_notices) = (is_drained, Instant::now());
+        self.drain.is_requested = is_drained;
         self.reconcile_devices().map_err(Error::Switch)
     }
 
@@ -88,7 +75,7 @@ impl Daemon {
     /// Offers this host's addresses to the other hosts before a stop. It fails when a worker is gone
     /// or stuck.
     pub fn begin_stop(&mut self) -> Result<(), switch::SwitchError> {
-        (self.drain.is_stopping, self.drain.next_notices) = (true, Instant::now());
+        self.drain.is_stopping = true;
         self.follow_drain();
         self.maintain_floating();
         self.maintain_lans()
@@ -116,49 +103,9 @@ impl Daemon {
 
     /// Makes this host, the other members and the static peers avoid its backends while it is drained.
     pub(crate) fn follow_drain(&mut self) {
-        let is_drained = self.is_drained();
-        self.drain.drained_peers.retain(|name| self.local.model().peers.contains_key(name));
-        self.cluster.state.set_drained(&mut self.local, is_drained, &self.drain.drained_peers);
-        let has_news = self.is_leaving() || !self.drain.drained_peers.is_empty();
-        if has_news && Instant::now() >= self.drain.next_notices {
-            self.drain.next_notices = Instant::now() + NOTICE_INTERVAL;
-            self.send_drain_notices(self.is_leaving());
-        }
-    }
-
-    /// Handles a notice, if it has come through the tunnel of a static peer.
-    pub(crate) fn on_drain_notice(&mut self, event: &Event, is_drained: bool, asks: bool) {
-        let peer = self.local.model().peers.values().find(|peer| peer.id == event.from);
-        let peer =
-            peer.map(|peer| peer.spec.name.clone()).filter(|name| !self.cluster.owns_peer(name));
-        let Some((peer, network)) = peer.zip(self.network_at(event.subject)) else { return };
-        if asks && !self.is_leaving() {
-            let answer = Notice::Drain { is_drained: false, asks: false };
-            self.local.switch.send_to_peer((network.id, event.from), &answer);
-        }
-        let peers = &mut self.drain.drained_peers;
-        let has_changed = if is_drained { peers.insert(peer) } else { peers.remove(&peer) };
-        if has_changed {
-            self.follow_drain();
-        }
-    }
-
-    fn send_drain_notices(&mut self, is_drained: bool) {
-        let model = self.local.model().clone();
-        let networks = model.networks.values();
-        let listed =
-            networks.flat_map(|network| network.spec.peers.iter().map(|name| (name, network.id)));
-        let of_remotes =
-            model.remotes.iter().map(|((segment, _), remote)| (&remote.spec.peer, *segment));
-        for (name, segment) in BTreeMap::from_iter(listed.chain(of_remotes)) {
-            let asks = self.drain.drained_peers.contains(name);
-            let peer = model.peers.get(name).filter(|_| !self.cluster.owns_peer(name));
-            if let Some(peer) = peer.filter(|_| is_drained || asks) {
-                self.local
-                    .switch
-                    .send_to_peer((segment, peer.id), &Notice::Drain { is_drained, asks });
-            }
-        }
+        let (is_drained, is_leaving) = (self.is_drained(), self.is_leaving());
+        self.cluster.state.set_drained(&mut self.local, is_drained);
+        self.local.switch.set_leaving(is_leaving);
     }
 
     fn is_drained_by_swarm(&self) -> bool {

@@ -128,7 +128,7 @@ impl Daemon {
         self.local.keys.report_usage(self.switch());
     }
 
-    /// Sends keepalives, and follows the peers whose addresses change. Call it once a second. It
+    /// Renews lost keys, and follows the peers whose addresses change. Call it once a second. It
     /// fails when a worker is gone or stuck.
     pub fn maintain_peers(&mut self) -> Result<(), SwitchError> {
         self.local.maintain_peers(&mut self.cluster.state)
@@ -275,7 +275,7 @@ impl Daemon {
         self.cluster.next_service_removal()
     }
 
-    /// Periodic cluster work: probes tunnels, expires grace periods, reconciles networks and
+    /// Periodic cluster work: probes dead hosts, expires grace periods, reconciles networks and
     /// allocations, and retries rejected records. Call it once a second.
     pub fn maintain_cluster(&mut self) {
         self.cluster.tick(&mut self.local)

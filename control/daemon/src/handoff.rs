@@ -49,6 +49,8 @@ pub struct HandoffState {
     pub(crate) mtus: BTreeMap<u16, u16>,
     /// Negotiated paths with their NAT mappings, by the peer's port ID.
     pub(crate) paths: BTreeMap<u16, NegotiatedPath>,
+    /// The peers' liveness, by port ID.
+    pub(crate) liveness: BTreeMap<u16, switch::liveness::Liveness>,
     pub(crate) resolved_names: ResolvedNames,
     /// The service and backend names of failed health checks.
     pub(crate) failing: BTreeSet<(String, String)>,

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
 use model::objects::Peer;
@@ -68,10 +67,5 @@ pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Ou
 }
 
 fn rx_packets(switch: &Switch, peer: PortId) -> u64 {
-    tunnel_counter(switch, peer, |worker| worker.rx_packets.read())
-}
-
-/// Sums one counter of a peer's tunnel over all workers.
-pub(crate) fn tunnel_counter(switch: &Switch, peer: PortId, read: fn(&PortCounters) -> u64) -> u64 {
-    switch.plane.tunnel_counters(peer).map_or(0, |workers| sum(workers, read))
+    switch.plane.tunnel_counters(peer).map_or(0, |workers| sum(workers, |it| it.rx_packets.read()))
 }

@@ -51,9 +51,11 @@ impl Daemon {
         files: &mut FdList,
     ) -> Result<(Self, Vec<Option<SaEnd>>), Error> {
         let sas = std::mem::take(&mut state.associations);
+        let liveness = std::mem::take(&mut state.liveness);
         let mut daemon = Self::start_from(path, state, files)?;
         daemon.follow_drain();
         let sa_ends = daemon.state_transfer().import_sas(&sas)?;
+        daemon.local.switch.import_liveness(&liveness);
         daemon.open_gate()?;
         Ok((daemon, sa_ends))
     }

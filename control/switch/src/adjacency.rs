@@ -1,5 +1,6 @@
 //! Run-time state per peer that is not in the model but goes into its table rows: next hops, path
-//! MTU and security associations. The switch updates it and the table compiler reads it.
+//! MTU and security associations. The switch updates it and the table compiler reads it. The peers'
+//! liveness is here too, since several parts read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,11 +13,13 @@ use dataplane::wire::esp;
 use ipnet::IpNet;
 use keys::{Command, Path, PeerId, Sa, Usage};
 use model::objects::Model;
+use model::{LinkPeer, RoutedLink};
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use protocols::nexthop::{Hop, PeerRoute};
 
 use crate::host_routes::HostRoutes;
+use crate::liveness::Liveness;
 use crate::nat_traversal::NegotiatedPath;
 use crate::sa::end::{SaEnd, Secret};
 use crate::sa::installed::{StaticSas, vector_at, wrap};
@@ -50,6 +53,7 @@ pub struct PeerPaths {
     static_sas: BTreeMap<PortId, StaticSas>,
     negotiated_sas: BTreeMap<PortId, NegotiatedSas>,
     negotiated_paths: BTreeMap<PortId, NegotiatedPath>,
+    liveness: BTreeMap<PortId, Liveness>,
 }
 
 /// The addresses of the host's devices.
@@ -264,6 +268,23 @@ impl PeerPaths {
         self.cluster_peers.contains(name)
     }
 
+    /// What the traffic and the probes of a peer's tunnels have shown.
+    pub fn liveness(&self, peer: PortId) -> Liveness {
+        self.liveness.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// A link's peers. Of those that list one subnet, the first gets its packets.
+    pub fn by_preference<'l>(&self, link: &'l RoutedLink) -> Vec<&'l LinkPeer> {
+        let mut peers = Vec::from_iter(&link.peers);
+        peers
+            .sort_by_cached_key(|it| it.has_alternative.then(|| self.liveness(it.peer.id).state()));
+        peers
+    }
+
+    pub(crate) fn liveness_mut(&mut self, peer: PortId) -> &mut Liveness {
+        self.liveness.entry(peer).or_default()
+    }
+
     /// The paths that key exchanges with static peers have found.
     pub fn negotiated_paths(&self) -> &BTreeMap<PortId, NegotiatedPath> {
         &self.negotiated_paths
@@ -276,10 +297,6 @@ impl PeerPaths {
 
     pub(crate) fn negotiated_sas(&self, peer: PortId) -> Option<&NegotiatedSas> {
         self.negotiated_sas.get(&peer)
-    }
-
-    pub(crate) fn all_negotiated_sas(&self) -> impl Iterator<Item = &NegotiatedSas> {
-        self.negotiated_sas.values()
     }
 
     pub(crate) fn set_path(&mut self, peer: PortId, path: Option<Path>) {
@@ -336,6 +353,7 @@ impl PeerPaths {
         self.static_sas.remove(&peer);
         self.negotiated_sas.remove(&peer);
         self.negotiated_paths.remove(&peer);
+        self.liveness.remove(&peer);
         self.mtus.remove(&peer);
         self.spokes.remove(&peer);
         if let Some(hops) = &mut self.peer_routes {

@@ -5,18 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::PortId;
 use keys::{Batch, PeerId};
 use model::Handover;
 use protocols::guest::Event;
 use protocols::guest::notice::Notice;
+use protocols::host_stack::ProbeEvent;
 use protocols::pmtu;
+use protocols::snooping::Outgoing;
 
 use crate::access::log::EndpointFilter;
 use crate::adjacency::Rerouted;
 use crate::compile::{self, NextServices};
 use crate::host_network::{FloatingAddress, HostUpdater};
-use crate::{AbortedConnections, RemoteFailures, Switch, SwitchError, lans};
+use crate::{AbortedConnections, Parts, RemoteFailures, Switch, SwitchError, lans};
 
 impl Switch {
     /// Sets the services with failover whose VIPs this host holds, and sends the probes,
@@ -94,9 +96,24 @@ impl Switch {
         self.apply_remote_failures()
     }
 
-    /// Sends a notice through the tunnel to a peer in one network, unless the keys are missing.
-    pub fn send_to_peer(&mut self, peer: (SegmentId, PortId), notice: &Notice) {
-        self.split().1.send_to_peer(peer, notice);
+    /// Sets whether this host is drained or stopping. Its static peers learn that at once.
+    pub fn set_leaving(&mut self, is_leaving: bool) {
+        let (Parts { tunnels, .. }, mut context) = self.split();
+        if std::mem::replace(&mut tunnels.is_leaving, is_leaving) != is_leaving {
+            let peers = context.model().peers.values();
+            peers.for_each(|peer| tunnels.send_drain_notice(peer, &mut context));
+        }
+    }
+
+    /// Sends probes or replies through tunnels. They do not count as traffic.
+    pub fn send_to_peers(&mut self, frames: Vec<Outgoing>) {
+        self.split().1.send_to_peers(frames);
+    }
+
+    /// Handles the reply to a path probe. Returns whether the switch was waiting for one.
+    pub fn receive_probe_answer(&mut self, answer: &ProbeEvent) -> bool {
+        let (parts, mut context) = self.split();
+        parts.tunnels.receive_answer(answer, &mut context)
     }
 
     /// Handles a static peer's query for the results of health checks, or its reply.
@@ -105,9 +122,10 @@ impl Switch {
         event: &Event,
         notice: &Notice,
     ) -> Result<(), SwitchError> {
-        let (parts, context) = self.split();
+        self.receive_tunnel_notice(event, notice)?;
+        let (parts, mut context) = self.split();
         if let Some(key) = context.peer_of(event) {
-            parts.services.peer_checks.receive(key, notice, &context);
+            parts.services.peer_checks.receive(key, notice, &mut context);
         }
         self.apply_remote_failures()
     }
@@ -184,19 +202,11 @@ impl Switch {
         let model = self.inventory.objects();
         let changed = self.paths.cluster_peers.symmetric_difference(&names);
         let changed = changed.filter_map(|name| Some(model.peers.get(name)?.id)).collect();
-        self.paths.cluster_peers = names;
+        (self.paths.cluster_peers, self.tunnels.member_paths) = (names, None);
         self.split().1.reroute(&Rerouted::Peers(changed))
     }
 
-    /// Follows the peers behind NAT, and sends the keepalives that are due. Returns the peers that
-    /// may have lost their keys, and cannot report that. Call it once a second.
-    pub fn maintain_tunnels(&mut self) -> Result<Vec<PeerId>, SwitchError> {
-        let (parts, mut context) = self.split();
-        parts.tunnels.maintain(&mut context)
-    }
-
-    /// Handles a notice about a tunnel. Returns the peer that has asked for keys, if any. Only a
-    /// hub's role may come through a cleartext tunnel.
+    /// Handles a notice from a peer. Returns the peer that has asked for keys, if any.
     pub fn receive_tunnel_notice(
         &mut self,
         event: &Event,

@@ -12,7 +12,7 @@
 //! | `devices` | the ports' devices, Linux bridges, the filters of parents, and [`isolation`] |
 //! | `lans` | link states, [`loops`], [`duplicates`], [`dropping`] ports, multicast groups, and services on a LAN |
 //! | [`host_network`] | routes, NAT and published ports in the host's kernel |
-//! | `tunnels` | next hops, path MTUs, [keepalives](keepalive), and the routes and the filter of routed sites |
+//! | `tunnels` | next hops, path MTUs, the probes of peers, and the routes and the filter of routed sites |
 //! | `services` | health and connection counts of backends |
 //!
 //! | other module | contents |
@@ -22,6 +22,7 @@
 //! | `lifecycle` | the readiness gate, a hot restart, and `heddle stop --detach` |
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`adjacency`], [`sa`], [`nat_traversal`], `host_routes` | the compiler's input beside the model: next hops, ESP SAs, NAT mappings, the host's routes |
+//! | [`liveness`] | whether each peer is up, and when it is probed. `tunnels` runs it, and the other parts read it |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, ports, XDP attach |
 //! | [`underlay_choice`] | the underlay's device, if the configuration names none |
 //! | `drift` | what other programs have changed on heddle's devices, and how it is undone |
@@ -47,6 +48,7 @@ mod host_routes;
 mod lans;
 mod lasting_table;
 mod lifecycle;
+pub mod liveness;
 mod lower_devices;
 pub mod nat_traversal;
 mod part;
@@ -69,7 +71,7 @@ pub use lans::{Lans, dropping, duplicates, init_state as init_lan_state, loops};
 pub use services::{
     AbortedConnections, BackendPort, Health, Readiness, RemoteFailures, Services, recount_backends,
 };
-pub use tunnels::{Tunnels, keepalive};
+pub use tunnels::Tunnels;
 
 use std::path::Path;
 use std::sync::Arc;

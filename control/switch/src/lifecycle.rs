@@ -12,6 +12,7 @@ use dataplane::ids::PortId;
 use model::device_location::DeviceLocation;
 use netdev::netlink::Netlink;
 
+use crate::liveness::Liveness;
 use crate::nat_traversal::NegotiatedPath;
 use crate::plane::{HOST_NETNS, SavedCounters, remove_forgotten, saved_counters};
 use crate::services::StoredHealth;
@@ -140,6 +141,16 @@ impl Switch {
         for (peer, path) in paths {
             self.paths.restore_path(PortId(peer), path);
         }
+    }
+
+    /// Restores the peers' liveness from the old process. Call it once they have their SAs.
+    pub fn import_liveness(&mut self, saved: &BTreeMap<u16, Liveness>) {
+        let (parts, context) = self.split();
+        for peer in context.model().peers.values() {
+            *context.paths.liveness_mut(peer.id) =
+                saved.get(&peer.id.0).copied().unwrap_or_default();
+        }
+        parts.tunnels.list_avoided(&context);
     }
 
     /// Discards the inherited paths of the peers that no longer negotiate keys.

@@ -86,6 +86,13 @@ fn a_drained_static_peer_keeps_its_connections_and_gets_no_new_ones() {
     streams.iter_mut().for_each(round_trip);
     testbed.on(1).run("activate");
     wait_for_backends(&testbed, 80, &[NEAR, FAR]);
+
+    testbed.stop(1, Exit::Stopped);
+    wait_for_backends(&testbed, 80, &[NEAR]);
+    // Version 0.6.0 ignores the notices that begin with `{"dr`.
+    testbed.host(1).drop_packets("input", "udp dport 4789 @th,240,32 0x7b226472");
+    testbed.launch(1);
+    wait_for_backends(&testbed, 80, &[NEAR, FAR]);
 }
 
 #[test]

@@ -69,7 +69,10 @@ impl View {
                 reason: (row.reason)
                     .or_else(|| blocked_tunnels(model.peer_avoidance(&row.name)?))
                     .or_else(|| {
-                        Some(format!("the tunnel {}", switch.tunnels.tunnel_fault(peer.id)?))
+                        Some(format!(
+                            "the tunnel {}",
+                            switch.peer_paths().liveness(peer.id).site_fault()?
+                        ))
                     }),
                 ..row
             }

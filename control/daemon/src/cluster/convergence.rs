@@ -77,10 +77,8 @@ impl ClusterSync {
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
         let probe_events = local.switch.plane.take_reachability_probes();
-        let ClusterState { shared, probes, tunnels, warnings, .. } = &mut self.state;
-        let switch = &local.switch;
-        let topology = &self.topology;
-        let context = ProbeContext { switch, view: &shared.view, topology };
+        let ClusterState { shared, probes, warnings, .. } = &mut self.state;
+        let (view, topology) = (&shared.view, &self.topology);
         let mut frames = Vec::new();
         let mut unmatched = Vec::new();
         let mut has_answers = false;
@@ -88,19 +86,21 @@ impl ClusterSync {
             match event.greeting {
                 Greeting::Hello { to } => {
                     let is_for_host = to == host_mac(local.fingerprint());
-                    frames.extend(probes.build_reply(switch, &event, to, is_for_host));
+                    frames.extend(probes.build_reply(&local.switch, &event, to, is_for_host));
                 }
                 Greeting::Answer { of, age } => {
+                    let context = ProbeContext { switch: &local.switch, view, topology };
                     let was_pending = probes.on_reply(&context, &event, of, age).is_some();
-                    if !tunnels.on_answer(switch, &event, now) && !was_pending {
+                    if !local.switch.receive_probe_answer(&event) && !was_pending {
                         unmatched.push((event, of));
                     }
                     has_answers = true;
                 }
             }
         }
+        let context = ProbeContext { switch: &local.switch, view, topology };
         probes.send_due(&context, warnings, now, &mut frames);
-        tunnels.send(switch, frames);
+        local.switch.send_to_peers(frames);
         if has_answers {
             self.state.avoid_unreachable(local, now);
         }

@@ -17,7 +17,7 @@ use pipelines::bridge::multicast::SNOOPING_MAC;
 use protocols::snooping::Outgoing;
 use switch::Switch;
 
-use crate::path_probes::{check_tunnel, tunnel_counter};
+use crate::path_probes::check_tunnel;
 
 /// A host that has never answered is given up after this many rounds.
 const FIRST_ROUNDS: u32 = 3;
@@ -29,11 +29,10 @@ const LATER_ROUNDS: u32 = 15;
 #[derive(Debug, Default)]
 pub(super) struct DataPaths(BTreeMap<HostId, DataPath>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct DataPath {
-    rounds_left: u32,
-    /// The tunnel's receive counter at the last round.
-    rx_packets: Option<u64>,
+    /// The rounds in which the host was probed.
+    rounds: u32,
     /// The host's endpoints whose address or name another endpoint has taken.
     replaced_endpoints: BTreeSet<String>,
 }
@@ -41,7 +40,7 @@ struct DataPath {
 impl DataPaths {
     /// Starts probing a host.
     pub(super) fn watch(&mut self, host: HostId) {
-        self.0.entry(host).or_insert_with(DataPath::new);
+        self.0.entry(host).or_default();
     }
 
     pub(super) fn forget(&mut self, host: HostId) {
@@ -70,7 +69,7 @@ impl DataPaths {
     pub(super) fn end_round(&mut self, switch: &Switch, view: &View) -> Vec<HostId> {
         let is_given_up = |host: &HostId, path: &mut DataPath| {
             let Some(peer) = peer_of(switch, view, *host) else { return true };
-            !path.continues(tunnel_counter(switch, peer.id, |counters| counters.rx_packets.read()))
+            !path.continues(switch.peer_paths().liveness(peer.id).silent_rounds())
         };
         self.0.extract_if(.., is_given_up).map(|(host, _)| host).collect()
     }
@@ -82,18 +81,12 @@ impl DataPaths {
 }
 
 impl DataPath {
-    const fn new() -> Self {
-        Self { rounds_left: FIRST_ROUNDS, rx_packets: None, replaced_endpoints: BTreeSet::new() }
-    }
-
-    /// Ends a round with the tunnel's receive counter. Returns whether there is another one.
-    fn continues(&mut self, rx_packets: u64) -> bool {
-        match self.rx_packets.replace(rx_packets) {
-            Some(earlier) if rx_packets > earlier => self.rounds_left = LATER_ROUNDS,
-            Some(_) => self.rounds_left -= 1,
-            None => {}
-        }
-        self.rounds_left > 0
+    /// Ends a round in which the host has been silent for `silent_rounds`. Returns whether there is
+    /// another one.
+    fn continues(&mut self, silent_rounds: u32) -> bool {
+        let has_answered = silent_rounds < self.rounds;
+        self.rounds = self.rounds.saturating_add(1);
+        if has_answered { silent_rounds < LATER_ROUNDS } else { self.rounds <= FIRST_ROUNDS }
     }
 }
 
@@ -122,11 +115,11 @@ mod tests {
     /// Simulates one round per character, of which `+` is answered. Returns the number of rounds
     /// that were probed.
     fn probed_rounds(answers: &str) -> usize {
-        let mut path = DataPath::new();
-        let mut rx_packets = 67;
+        let mut path = DataPath::default();
+        let mut silent_rounds = 0;
         let is_probed = |answer: &char| {
-            let continues = path.continues(rx_packets);
-            rx_packets += u64::from(*answer == '+');
+            let continues = path.continues(silent_rounds);
+            silent_rounds = if *answer == '+' { 0 } else { silent_rounds + 1 };
             continues
         };
         answers.chars().chain(std::iter::repeat('-')).take_while(is_probed).count()

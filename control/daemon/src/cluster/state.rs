@@ -21,7 +21,6 @@ use super::hosts::{DRAIN_TABLE, RemoteHosts};
 use super::local_records::{PublishedRecords, host_mac};
 use super::moves::VacatedAddresses;
 use super::swarm_node::SwarmNode;
-use super::tunnels::TunnelMonitor;
 use crate::kind::{is_remote_change, vni_of};
 use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
@@ -36,13 +35,11 @@ pub(crate) struct ClusterState {
     pub(crate) rejected_datagrams: u64,
     pub(super) shared: SharedState,
     pub(super) swarm: SwarmNode,
-    pub(super) tunnels: TunnelMonitor,
     /// The records that this host last published; `None` outside a cluster.
     pub(super) published: Option<PublishedRecords>,
     /// The floating addresses that this host holds, each with the network of one of its services.
     pub(super) held_addresses: BTreeMap<IpAddr, String>,
     is_drained: bool,
-    drained_static_peers: BTreeSet<String>,
     pub(super) releases: PendingReleases,
     pub(super) vacated: VacatedAddresses,
     pub(super) warnings: WarnOnce,
@@ -88,11 +85,9 @@ impl ClusterState {
             rejected_datagrams: 0,
             shared: SharedState { view, catalog },
             swarm: SwarmNode::default(),
-            tunnels: TunnelMonitor::default(),
             published: None,
             held_addresses: BTreeMap::new(),
             is_drained: false,
-            drained_static_peers: BTreeSet::new(),
             releases: PendingReleases::default(),
             vacated: VacatedAddresses::default(),
             warnings: WarnOnce::default(),
@@ -129,16 +124,7 @@ impl ClusterState {
         values
     }
 
-    pub(crate) fn set_drained(
-        &mut self,
-        local: &mut LocalState,
-        is_drained: bool,
-        static_peers: &BTreeSet<String>,
-    ) {
-        if self.drained_static_peers != *static_peers {
-            self.drained_static_peers.clone_from(static_peers);
-            self.avoid_unreachable(local, Instant::now());
-        }
+    pub(crate) fn set_drained(&mut self, local: &mut LocalState, is_drained: bool) {
         if std::mem::replace(&mut self.is_drained, is_drained) != is_drained {
             tracing::info!("this host is {}", if is_drained { "drained" } else { "in service" });
             self.avoid_unreachable(local, Instant::now());
@@ -146,18 +132,17 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
+    pub(crate) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
         let members = &self.shared.view.members;
         let hosts = self.hosts.hosts_to_avoid(now);
         let peers = hosts
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
+        let own = self.is_drained.then(|| (Avoidance::OWN_HOST.to_owned(), Avoidance::IfPossible));
         // If a peer appears in both lists, the later entry wins: its liveness takes precedence over
         // its tunnel's state.
-        let own = self.is_drained.then(|| Avoidance::OWN_HOST.to_owned());
-        let drained = self.drained_static_peers.iter().cloned().chain(own);
-        let drained = drained.map(|name| (name, Avoidance::IfPossible));
-        let peers = self.tunnels.peers_to_avoid().chain(peers).chain(drained).collect();
-        let Some(plan) = local.switch.inventory.plan_avoidance(peers) else { return };
+        let mut avoided = local.switch.tunnels.avoided_peers().clone();
+        avoided.extend(peers.chain(own));
+        let Some(plan) = local.switch.inventory.plan_avoidance(avoided) else { return };
         let result = local.switch.execute_plan(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
@@ -177,7 +162,6 @@ impl ClusterHooks for ClusterState {
     }
 
     fn on_changes(&mut self, changes: &[Change], started: Instant) {
-        self.tunnels.invalidate();
         for change in changes {
             let is_local = !is_remote_change(change);
             self.local_model_changed |= is_local;

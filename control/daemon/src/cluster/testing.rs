@@ -70,7 +70,7 @@ impl TestDaemon {
         self.daemon.apply_cluster_events([ClusterEvent::Liveness(HostId(host), liveness)]);
         // Ends the probes of a dead host's data path, which does not answer.
         while liveness == Liveness::Dead && !self.daemon.cluster.state.hosts.data_paths.is_empty() {
-            self.daemon.cluster.probe_data_paths(&self.daemon.local);
+            self.daemon.cluster.probe_data_paths(&mut self.daemon.local);
         }
         self.daemon.cluster.apply_records(&mut self.daemon.local);
     }

@@ -99,8 +99,9 @@ impl Daemon {
                 Message::Notice(Notice::Failover(notice)) => {
                     self.on_failover_notice(&event, notice)?
                 }
-                &Message::Notice(Notice::Drain { is_drained, asks }) => {
-                    self.on_drain_notice(&event, is_drained, asks);
+                Message::Notice(notice @ Notice::Drain { .. }) => {
+                    self.local.switch.receive_tunnel_notice(&event, notice)?;
+                    self.cluster.state.avoid_unreachable(&mut self.local, Instant::now());
                 }
                 Message::Notice(notice) => _ = self.on_notice(&event, notice),
                 Message::Discovery(message) if event.subject != event.from => {

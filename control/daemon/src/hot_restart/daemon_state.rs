@@ -49,6 +49,7 @@ impl StateTransfer<'_> {
         });
         let (associations, sa_ends) = associations.unzip();
         let (remote_records, services) = cluster.export_records(local);
+        let peers = local.model().peers.values();
         let state = HandoffState {
             has_one_set_of_defaults: true,
             settings: Some(FixedSettings::from_host(local.host())),
@@ -63,6 +64,7 @@ impl StateTransfer<'_> {
                 .iter()
                 .map(|(peer, path)| (peer.0, *path))
                 .collect(),
+            liveness: peers.map(|it| (it.id.0, switch.peer_paths().liveness(it.id))).collect(),
             resolved_names: local.peer_names.resolved.clone(),
             failing: switch.failing(),
             view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),

@@ -130,8 +130,10 @@ impl Simulator {
             acl_conntrack: has_acls.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
+        let mut routed = model.clone();
+        routed.reorder_link_peers(|link| switch.peer_paths().by_preference(link));
         Self {
-            model: model.clone(),
+            model: routed,
             paths: switch.peer_paths().for_dry_run(model),
             host_setup: switch.host_network.setup().cloned(),
             active_ports: active_ports.map(|(id, _)| *id).collect(),

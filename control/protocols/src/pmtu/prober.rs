@@ -77,11 +77,6 @@ impl Prober {
         self.wakeup.notify_one();
     }
 
-    /// Records the bytes that probes add to a tunnel's counter.
-    pub fn note_probe_bytes(&self, peer: PortId, bytes: u64) {
-        self.state.borrow_mut().scheduler.note_probe_bytes(peer, bytes);
-    }
-
     /// Processes the reply to a probe in a tunnel.
     pub fn on_tunnel_reply(&self, peer: PortId, probe: Probe) {
         self.state.borrow_mut().scheduler.on_tunnel_reply(peer, probe, Instant::now());
@@ -99,8 +94,8 @@ impl Prober {
         self.wakeup.notify_one();
     }
 
-    /// Records the total bytes sent to a peer. The path counts as idle if the increase since the
-    /// last call is too small to include a packet that could exceed the path MTU.
+    /// Records the bytes of user traffic to a peer since the last call. The path counts as idle if
+    /// they are too few to include a packet that could exceed the path MTU.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
         if self.state.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
             self.wakeup.notify_one();

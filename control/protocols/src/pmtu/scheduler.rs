@@ -45,13 +45,9 @@ struct Path {
     address: IpAddr,
     search: Search,
     last_report: PathChange,
-    sent_bytes: u64,
     is_idle: bool,
     /// Whether the probes go through the tunnel. Several such peers can share an address.
     is_in_tunnel: bool,
-    /// The bytes of such probes in this interval of `note_traffic`, and those of the previous one
-    /// that the tunnel had not counted yet.
-    probe_bytes: [u64; 2],
 }
 
 impl Path {
@@ -108,9 +104,7 @@ impl PathScheduler {
         let search = Search::new(limits, self.options.timing, first_probe_at);
         let last_report = PathChange { peer, mtu: search.mtu(), state: search.state() };
         self.deadlines.set(peer, Some(search.due()));
-        let (sent_bytes, is_idle, probe_bytes) = Default::default();
-        let path =
-            Path { address, search, last_report, sent_bytes, is_idle, is_in_tunnel, probe_bytes };
+        let path = Path { address, search, last_report, is_idle: false, is_in_tunnel };
         self.paths.insert(peer, path);
     }
 
@@ -131,26 +125,17 @@ impl PathScheduler {
         }
     }
 
-    /// Records the total bytes sent to a peer. Returns whether its path has changed from idle to
-    /// active.
+    /// Records the bytes of user traffic since the last call. Returns whether the peer's path has
+    /// changed from idle to active.
     pub(super) fn note_traffic(&mut self, peer: PortId, sent_bytes: u64, now: Instant) -> bool {
         let Some(path) = self.paths.get_mut(&peer) else { return false };
-        let new_bytes = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
-        let [current, previous] = path.probe_bytes;
-        let new_bytes = new_bytes.saturating_sub(previous);
-        path.probe_bytes = [0, current.saturating_sub(new_bytes)];
-        let is_idle = new_bytes.saturating_sub(current) < MIN_ACTIVE_BYTES;
+        let is_idle = sent_bytes < MIN_ACTIVE_BYTES;
         let is_resumed = replace(&mut path.is_idle, is_idle) && !is_idle;
         if is_resumed {
             let interval = self.confirm_interval(false);
             self.with_search(peer, |search| search.confirm_within(interval, now));
         }
         is_resumed
-    }
-
-    /// Records the bytes of probes that were sent through a tunnel, which are no traffic.
-    pub(super) fn note_probe_bytes(&mut self, peer: PortId, bytes: u64) {
-        self.paths.entry(peer).and_modify(|path| path.probe_bytes[0] += bytes);
     }
 
     pub(super) fn is_in_tunnel(&self, peer: PortId) -> bool {

@@ -124,13 +124,14 @@ impl Services {
     }
 
     pub(crate) fn plan_remote_failures(&mut self, context: &Context<'_>) -> Option<Plan> {
-        let services = Some(self.merge_remote_failures()).filter(|names| !names.is_empty())?;
+        let services =
+            Some(self.merge_remote_failures(context)).filter(|names| !names.is_empty())?;
         self.health.update_checks(&services, context.inventory, context.plane)
     }
 
     /// Combines the reports of the cluster and of static peers. Returns the services that may differ.
-    fn merge_remote_failures(&mut self) -> BTreeSet<String> {
-        let mut failures = self.peer_checks.failures();
+    fn merge_remote_failures(&mut self, context: &Context<'_>) -> BTreeSet<String> {
+        let mut failures = self.peer_checks.failures(context.paths);
         failures.extend(self.cluster_failures.clone());
         if self.health.remote_failures == failures {
             return BTreeSet::new();
@@ -159,7 +160,7 @@ impl Part for Services {
         let mut services = backends::affected_services(&plan.changes, &plan.next);
         if plan.changes.iter().any(|change| change.concerns_remote() || change.concerns_service()) {
             self.peer_checks.follow(context);
-            services.extend(self.merge_remote_failures());
+            services.extend(self.merge_remote_failures(context));
         }
         if !services.is_empty() {
             plan.follow_up = self.health.update_checks(&services, context.inventory, context.plane);

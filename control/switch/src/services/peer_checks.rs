@@ -11,8 +11,8 @@ use model::objects::{Model, Service};
 use protocols::guest::notice::{MAX_HEALTH_ITEMS, Notice};
 
 use super::{BackendPort, RemoteFailures};
+use crate::adjacency::PeerPaths;
 use crate::part::Context;
-use crate::plane::sum;
 
 /// The rounds without a reply or any other packet, after which a peer's backends are down.
 const MAX_SILENT_ROUNDS: u32 = 5;
@@ -30,9 +30,8 @@ struct Peer {
     name: String,
     /// By [`BackendPort::digest`].
     items: BTreeMap<u64, Item>,
-    /// `None` until it replies, as a peer that is no heddle never does.
-    silent_rounds: Option<u32>,
-    received_packets: u64,
+    /// A peer that is no heddle never replies.
+    has_replied: bool,
 }
 
 #[derive(Debug)]
@@ -48,7 +47,7 @@ struct Item {
 
 impl PeerChecks {
     /// Follows the model's checked backends on static peers, and asks for the results of new ones.
-    pub(super) fn follow(&mut self, context: &Context<'_>) {
+    pub(super) fn follow(&mut self, context: &mut Context<'_>) {
         let model = context.model();
         let mut old = std::mem::take(&mut self.peers);
         let mut is_new = false;
@@ -87,14 +86,8 @@ impl PeerChecks {
     }
 
     /// Runs one round. Call it once a second.
-    pub(super) fn maintain(&mut self, context: &Context<'_>) {
-        for (&key @ (_, port), peer) in &mut self.peers {
-            let counters = context.plane.tunnel_counters(port);
-            let received = counters.map_or(0, |all| sum(all, |worker| worker.rx_packets.read()));
-            let is_silent = std::mem::replace(&mut peer.received_packets, received) == received;
-            peer.silent_rounds = peer
-                .silent_rounds
-                .map(|rounds| if is_silent { rounds.saturating_add(1) } else { 0 });
+    pub(super) fn maintain(&mut self, context: &mut Context<'_>) {
+        for (&key, peer) in &mut self.peers {
             for item in peer.items.values_mut().filter(|_| context.can_send_to(key)) {
                 item.rounds = item.rounds.saturating_add(1);
                 item.awaits_reply &= item.rounds < MAX_ROUNDS_WITHOUT_RESULT;
@@ -103,7 +96,7 @@ impl PeerChecks {
         self.ask(context);
     }
 
-    fn ask(&self, context: &Context<'_>) {
+    fn ask(&self, context: &mut Context<'_>) {
         for (&key, peer) in &self.peers {
             for items in Vec::from_iter(peer.items.keys().copied()).chunks(MAX_HEALTH_ITEMS) {
                 context.send_to_peer(key, &Notice::HealthQuery(items.to_vec()));
@@ -116,7 +109,7 @@ impl PeerChecks {
         &mut self,
         key: (SegmentId, PortId),
         notice: &Notice,
-        context: &Context<'_>,
+        context: &mut Context<'_>,
     ) {
         match notice {
             Notice::HealthQuery(digests) => {
@@ -127,7 +120,7 @@ impl PeerChecks {
             }
             Notice::HealthReply(results) => {
                 let Some(peer) = self.peers.get_mut(&key) else { return };
-                peer.silent_rounds = Some(0);
+                peer.has_replied = true;
                 for (digest, is_up) in results {
                     if let Some(item) = peer.items.get_mut(digest) {
                         (item.is_up, item.awaits_reply) = (*is_up, false);
@@ -139,10 +132,11 @@ impl PeerChecks {
     }
 
     /// What fails its check, awaits its first result, or is on a peer that has fallen silent.
-    pub(super) fn failures(&self) -> RemoteFailures {
+    pub(super) fn failures(&self, paths: &PeerPaths) -> RemoteFailures {
         let mut failures = RemoteFailures::new();
-        for peer in self.peers.values() {
-            let is_silent = peer.silent_rounds.is_some_and(|rounds| rounds >= MAX_SILENT_ROUNDS);
+        for (&(_, port), peer) in &self.peers {
+            let is_silent =
+                peer.has_replied && paths.liveness(port).silent_rounds() >= MAX_SILENT_ROUNDS;
             for item in peer
                 .items
                 .values()

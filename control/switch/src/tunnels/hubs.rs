@@ -7,17 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dataplane::ids::{PortId, SegmentId};
-use dataplane::pipeline::Egress;
 use model::objects::{Model, Network};
-use pipelines::tables::Role;
-use protocols::guest::Event;
 use protocols::guest::notice::Notice;
-use protocols::snooping::Outgoing;
 
 use crate::SwitchError;
 use crate::adjacency::Rerouted;
 use crate::part::Context;
-use crate::plane::sum;
 
 /// The rounds with packets from a peer, and without its answer, after which it counts as no hub.
 const MAX_UNANSWERED: u32 = 3;
@@ -37,8 +32,7 @@ pub(super) struct Hubs {
 struct Query {
     is_settled: bool,
     is_answered: bool,
-    unanswered_rounds: u32,
-    received_packets: Option<u64>,
+    repetitions: u32,
 }
 
 impl Hubs {
@@ -56,7 +50,7 @@ impl Hubs {
         for network in hub_networks() {
             for peer in model.peers.values().filter(|peer| peer.segments.contains(&network.id)) {
                 self.queries.entry((network.id, peer.id)).or_insert_with(|| {
-                    send_role(network, peer.id, false, context);
+                    send_role((network.id, peer.id), false, context);
                     Query { is_settled, ..Query::default() }
                 });
             }
@@ -65,10 +59,10 @@ impl Hubs {
     }
 
     /// Asks a peer again that has new keys, and so may have restarted.
-    pub(super) fn ask_again(&mut self, peer: PortId, context: &Context<'_>) {
+    pub(super) fn ask_again(&mut self, peer: PortId, context: &mut Context<'_>) {
         for (&(segment, _), query) in self.queries.iter_mut().filter(|(key, _)| key.1 == peer) {
             *query = Query { is_settled: query.is_settled, ..Query::default() };
-            network_of(context.model(), segment).inspect(|it| send_role(it, peer, false, context));
+            send_role((segment, peer), false, context);
         }
     }
 
@@ -77,32 +71,33 @@ impl Hubs {
         self.round = self.round.wrapping_add(1);
         let mut due = BTreeSet::new();
         for (&key, query) in &mut self.queries {
-            let counters = context.plane.tunnel_counters(key.1);
-            let received = counters.map_or(0, |it| sum(it, |worker| worker.rx_packets.read()));
-            due.extend(query.tick(received).then_some(key));
+            let has_received = context.paths.liveness(key.1).silent_rounds() == 0;
+            due.extend(query.tick(has_received).then_some(key));
         }
         if self.round.is_multiple_of(CONFLICT_INTERVAL) {
             due.extend(self.conflicts(context.model()));
         }
-        for (segment, peer) in due {
-            network_of(context.model(), segment).inspect(|it| send_role(it, peer, false, context));
-        }
+        due.into_iter().for_each(|key| send_role(key, false, context));
         self.publish(context)
     }
 
     pub(super) fn receive(
         &mut self,
-        key @ (segment, peer): (SegmentId, PortId),
+        key: (SegmentId, PortId),
         [is_hub, is_reply]: [bool; 2],
         context: &mut Context<'_>,
     ) -> Result<(), SwitchError> {
-        _ = if is_hub { self.others.insert(key) } else { self.others.remove(&key) };
+        let mut has_changed =
+            if is_hub { self.others.insert(key) } else { self.others.remove(&key) };
         if let Some(query) = self.queries.get_mut(&key) {
+            has_changed |= !query.is_settled;
             (query.is_settled, query.is_answered) = (true, true);
         }
-        self.publish(context)?;
-        if let Some(network) = network_of(context.model(), segment).filter(|_| !is_reply) {
-            send_role(network, peer, true, context);
+        if has_changed {
+            self.publish(context)?;
+        }
+        if !is_reply {
+            send_role(key, true, context);
         }
         Ok(())
     }
@@ -138,19 +133,14 @@ impl Hubs {
 }
 
 impl Query {
-    /// Begins a round with the packets that the peer has sent so far. Returns whether a notice is
-    /// due.
-    fn tick(&mut self, received_packets: u64) -> bool {
-        let old = self.received_packets.replace(received_packets);
-        if self.is_answered
-            || self.unanswered_rounds > MAX_UNANSWERED
-            || old == Some(received_packets)
-        {
-            return false;
-        }
-        self.unanswered_rounds += u32::from(old.is_some());
-        self.is_settled |= self.unanswered_rounds > MAX_UNANSWERED;
-        true
+    /// Begins a round. Returns whether a notice is due: in the first, and after the peer's packets.
+    fn tick(&mut self, has_received: bool) -> bool {
+        let is_due = !self.is_answered
+            && self.repetitions <= 1 + MAX_UNANSWERED
+            && (has_received || self.repetitions == 0);
+        self.repetitions += u32::from(is_due);
+        self.is_settled |= self.repetitions > 1 + MAX_UNANSWERED;
+        is_due
     }
 }
 
@@ -158,30 +148,9 @@ pub(super) fn network_of(model: &Model, segment: SegmentId) -> Option<&Network> 
     model.networks.values().map(|network| &**network).find(|network| network.id == segment)
 }
 
-fn send_role(network: &Network, port: PortId, is_reply: bool, context: &Context<'_>) {
-    context.send_to_peer((network.id, port), &Notice::Role { is_hub: network.spec.hub, is_reply });
-}
-
-impl Context<'_> {
-    /// Whether the tunnel to a peer has the keys that a network needs.
-    pub(crate) fn can_send_to(&self, (segment, port): (SegmentId, PortId)) -> bool {
-        !self.plane.tables().port(port).role.encrypts(segment)
-            || self.paths.outbound_sas(port).is_some()
-    }
-
-    /// Sends a notice through the tunnel to a peer in one network, unless the keys are missing.
-    pub(crate) fn send_to_peer(&self, (segment, port): (SegmentId, PortId), notice: &Notice) {
-        let network = network_of(self.model(), segment);
-        let Some(network) = network.filter(|_| self.can_send_to((segment, port))) else { return };
-        let (to, frame) = (Some(Egress { port, segment }), notice.frame(0).into());
-        self.plane.send_from_host_stack(vec![Outgoing { host: network.host, to, frame }]);
-    }
-
-    /// The network and the peer from whose tunnel a notice has come, if it has.
-    pub(crate) fn peer_of(&self, event: &Event) -> Option<(SegmentId, PortId)> {
-        let tables = self.plane.tables();
-        matches!(tables.port(event.from).role, Role::Tunnel(_))
-            .then(|| (tables.port(event.subject).role.segment(), event.from))
+pub(super) fn send_role(key: (SegmentId, PortId), is_reply: bool, context: &mut Context<'_>) {
+    if let Some(network) = network_of(context.model(), key.0) {
+        context.send_to_peer(key, &Notice::Role { is_hub: network.spec.hub, is_reply });
     }
 }
 
@@ -192,14 +161,11 @@ mod tests {
     #[test]
     fn a_peer_without_an_answer_counts_as_no_hub_only_after_its_traffic() {
         let mut query = Query::default();
-        let mut rounds = |counts: &[u64]| {
-            (Vec::from_iter(counts.iter().map(|it| query.tick(*it))), query.is_settled)
+        let mut rounds = |has_received, count| {
+            (Vec::from_iter((0..count).map(|_| query.tick(has_received))), query.is_settled)
         };
-        assert_eq!(
-            rounds(&[0, 0, 0, 0, 0, 0]),
-            (vec![true, false, false, false, false, false], false)
-        );
-        assert_eq!(rounds(&[1, 2, 3]), (vec![true; 3], false));
-        assert_eq!(rounds(&[4, 5]), (vec![true, false], true));
+        assert_eq!(rounds(false, 6), (vec![true, false, false, false, false, false], false));
+        assert_eq!(rounds(true, 3), (vec![true; 3], false));
+        assert_eq!(rounds(true, 2), (vec![true, false], true));
     }
 }

@@ -1,16 +1,17 @@
 //! The part of the switch that tracks the peers' next hops, path MTUs and SAs, and republishes the
 //! tables when those change without a change to the model. SA rekeying reaches the workers here.
+//! It also probes the peers, for their [liveness](crate::liveness).
 
 mod hubs;
-pub mod keepalive;
 mod next_hops;
+mod notices;
 mod path_mtu;
+mod probes;
 mod problems;
 mod sites;
-mod stale_keys;
 mod static_sas;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,20 +20,20 @@ use base::clock::since_epoch;
 use config::Configuration;
 use dataplane::ids::PortId;
 use keys::{Batch, PathEvent, PeerId};
-use model::RoutedLink;
 use model::check::Warning;
 use model::objects::{Change, Model, Peer};
+use model::{Avoidance, RoutedLink};
 use netdev::netlink::Events;
-use protocols::guest::Event;
 use protocols::guest::notice::Notice;
+use protocols::path_probe::Path;
 use protocols::pmtu::{self, PathChange, Prober};
 
 use crate::adjacency::{PeerPaths, Rerouted};
+use crate::liveness::{Liveness, State};
 use crate::nat_traversal::NegotiatedPath;
 use crate::part::{Context, Part, Pass, Phase, Step, Transition, View, affects_ports};
 use crate::plane::Device;
 use crate::{SwitchError, compile, underlay_choice};
-use keepalive::{Fault, Keepalives};
 use next_hops::{NextHopTracker, peer_by_port};
 use path_mtu::PmtuTracker;
 use static_sas::StaticSaStore;
@@ -41,11 +42,21 @@ use static_sas::StaticSaStore;
 pub struct Tunnels {
     next_hops: NextHopTracker,
     pmtu: PmtuTracker,
-    keepalives: Keepalives,
-    stale_keys: stale_keys::StaleKeys,
+    /// The paths to the live members of the cluster; `None` once they are outdated.
+    pub(crate) member_paths: Option<BTreeMap<probes::TunnelKey, Path>>,
+    /// Whether this host is drained or stopping.
+    pub(crate) is_leaving: bool,
+    /// The peers whose backends load balancing avoids, by name.
+    avoided: BTreeMap<String, Avoidance>,
+    /// The states of the peers with an alternative, by which the routes were chosen.
+    link_states: Vec<State>,
+    /// The peers that may have lost their keys.
+    stale_peers: Vec<PeerId>,
+    /// When a packet was last sent to any peer.
+    last_sent: Option<Instant>,
     pub(crate) static_sas: StaticSaStore,
     /// `host.keepalive`.
-    keepalive_interval: Duration,
+    keepalive_rounds: u32,
     hubs: hubs::Hubs,
     /// The routed links that the tables have.
     routed_links: Vec<RoutedLink>,
@@ -71,7 +82,7 @@ impl Tunnels {
 
     /// Applies `host.keepalive`.
     pub fn set_keepalive_interval(&mut self, interval: Duration) {
-        self.keepalive_interval = interval;
+        self.keepalive_rounds = u32::try_from(interval.as_secs()).unwrap_or(u32::MAX);
     }
 
     /// Applies `encryption.port`.
@@ -79,47 +90,21 @@ impl Tunnels {
         self.sites.set_key_exchange_port(port);
     }
 
-    /// The seconds in which a tunnel with rare keepalives has missed none.
-    pub fn quiet_seconds(&self, peer: PortId) -> u64 {
-        self.keepalives.get(&peer).map_or(0, |schedule| schedule.quiet_rounds)
+    /// Takes the peers that may have lost their keys, and cannot report that. Call it after each
+    /// [`crate::Switch::maintain`].
+    pub fn take_stale_peers(&mut self) -> Vec<PeerId> {
+        std::mem::take(&mut self.stale_peers)
     }
 
-    /// Returns the peers that may have lost their keys.
-    pub(crate) fn maintain(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Result<Vec<PeerId>, SwitchError> {
-        self.hubs.maintain(context)?;
-        self.static_sas.maintain(context.paths);
-        let mut peers = self.send_keepalives(context)?;
-        peers.extend(self.stale_keys.find(context.paths));
-        Ok(peers)
-    }
-
-    pub(crate) fn receive(
-        &mut self,
-        event: &Event,
-        notice: &Notice,
-        context: &mut Context<'_>,
-    ) -> Result<Option<PeerId>, SwitchError> {
-        let Notice::Role { is_hub, is_reply } = *notice else {
-            return self.receive_notice(event, notice, context);
-        };
-        if let Some(key) = context.peer_of(event) {
-            self.hubs.receive(key, [is_hub, is_reply], context)?;
-        }
-        Ok(None)
-    }
-
-    /// How the encrypted tunnel to a static peer fails, if it does.
-    pub fn tunnel_fault(&self, peer: PortId) -> Option<Fault> {
-        self.keepalives.get(&peer)?.fault()
+    /// The static peers that are drained and the members behind a blocked tunnel, by name.
+    pub const fn avoided_peers(&self) -> &BTreeMap<String, Avoidance> {
+        &self.avoided
     }
 
     /// Whether a packet was sent to any peer in the last five seconds, as of the last call of
     /// [`crate::Switch::maintain`].
     pub fn has_sent_to_peers(&self) -> bool {
-        self.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
+        self.last_sent.is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
     /// The path MTU prober; `None` without an underlay.
@@ -131,10 +116,14 @@ impl Tunnels {
         Ok(Self {
             next_hops: NextHopTracker::default(),
             pmtu: PmtuTracker::default(),
-            keepalives: Keepalives::default(),
-            stale_keys: stale_keys::StaleKeys::default(),
+            member_paths: None,
+            is_leaving: false,
+            avoided: BTreeMap::new(),
+            link_states: Vec::new(),
+            stale_peers: Vec::new(),
+            last_sent: None,
             static_sas: StaticSaStore::open(&config.host.state)?,
-            keepalive_interval: Duration::ZERO,
+            keepalive_rounds: 0,
             hubs: hubs::Hubs::default(),
             routed_links: Vec::new(),
             sites: sites::Sites::new(instance, config),
@@ -199,10 +188,8 @@ impl Tunnels {
         let model = context.model();
         let destination =
             |paths: &PeerPaths| paths.negotiated_path(port).and_then(NegotiatedPath::destination);
-        let local = context.paths.local_address(model, port);
-        let Some((old, local)) = destination(context.paths).zip(local) else {
-            return Ok(());
-        };
+        let Some(old) = destination(context.paths) else { return Ok(()) };
+        let Some(local) = context.paths.local_address(model, port) else { return Ok(()) };
         context.paths.update_path(port, |path, sas| {
             path.follow(sas.inbound().filter_map(|sa| sa.last_source()), local);
         });
@@ -219,16 +206,16 @@ impl Tunnels {
     }
 
     /// Asks a peer for new keys, or shows it this host's NAT mapping once those are installed.
-    fn notify_peer(&mut self, batch: &Batch, context: &Context<'_>) {
+    fn notify_peer(&mut self, batch: &Batch, context: &mut Context<'_>) {
         let port = batch.peer.port;
         let is_behind_nat =
             context.paths.negotiated_path(port).is_some_and(|path| path.path().is_behind_nat);
         let is_outbound =
             |command: &keys::Command| matches!(command, keys::Command::InstallOutbound(_));
         if batch.path_event() == Some(PathEvent::RekeyDue) {
-            self.send_notice(port, &Notice::RekeyRequest, context);
+            context.send_notice((port, true), &Notice::RekeyRequest);
         } else if is_behind_nat && batch.commands.iter().any(is_outbound) {
-            self.send_notice(port, &Notice::Keepalive, context);
+            context.send_notice((port, true), &Notice::Keepalive);
         }
         if batch.commands.iter().any(is_outbound) {
             self.hubs.ask_again(port, context);
@@ -265,6 +252,9 @@ impl Tunnels {
                         && let Some(address) = peer.known_address()
                     {
                         paths.update_path(peer.id, |path, _| path.move_to(address));
+                        if paths.is_cluster_member(&peer.spec.name) {
+                            *paths.liveness_mut(peer.id) = Liveness::default();
+                        }
                     }
                     self.next_hops.add_peers([peer], paths);
                     self.pmtu.update_peer(peer, paths);
@@ -278,7 +268,7 @@ impl Tunnels {
         for change in removals {
             match change {
                 Change::PeerRemoved(peer) => {
-                    self.keepalives.remove(&peer.id);
+                    self.avoided.remove(&peer.spec.name);
                     self.next_hops.remove(peer.id);
                     self.pmtu.prober().inspect(|prober| prober.remove(peer.id));
                     paths.remove(peer.id);
@@ -347,8 +337,9 @@ impl Part for Tunnels {
             Phase::Settle => {
                 self.update_underlay(context)?;
                 self.update_routed_links(context)?;
+                self.member_paths = None;
+                self.choose_peers(context);
                 self.sites.follow(affects_ports(changes), context);
-                self.sites.choose_peers(0, &self.keepalives, context);
                 self.hubs.follow(context)?;
             }
             _ => {}
@@ -372,7 +363,11 @@ impl Part for Tunnels {
                 self.update_next_hops(context)?;
                 self.update_underlay(context)?;
             }
-            Step::Maintain => self.pmtu.note_traffic(context.model(), context.plane),
+            Step::Maintain => {
+                self.run_round(context)?;
+                self.hubs.maintain(context)?;
+                self.static_sas.maintain(context.paths);
+            }
         }
         Ok(())
     }

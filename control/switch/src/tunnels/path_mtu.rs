@@ -4,10 +4,8 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use dataplane::ids::PortId;
-use dataplane::pipeline::Egress;
 use dataplane::wire::{esp, ipv4, ipv6, udp, vxlan};
 use model::Underlay;
 use model::objects::{Model, Peer};
@@ -15,11 +13,9 @@ use pipelines::mtu_probe;
 use pipelines::tables::Role;
 use protocols::guest::notice::{MtuProbe, Notice};
 use protocols::pmtu::{Options, Probe, Prober, State, Timing};
-use protocols::snooping::Outgoing;
 
 use crate::adjacency::PeerPaths;
 use crate::part::Context;
-use crate::plane::{Plane, sum};
 
 /// What ESP and VXLAN add to a frame, without padding.
 const ESP_VXLAN_LEN: usize =
@@ -29,8 +25,6 @@ const ESP_VXLAN_LEN: usize =
 #[derive(Default)]
 pub(crate) struct PmtuTracker {
     prober: Option<(LocalEndpoint, Rc<Prober>)>,
-    /// The bytes sent to all peers, and when that number last changed.
-    last_tx: (u64, Option<Instant>),
 }
 
 /// This host's address on the underlay, and the UDP port of VXLAN.
@@ -70,53 +64,27 @@ impl PmtuTracker {
         &self,
         port: PortId,
         probes: &[Probe],
-        context: &Context<'_>,
+        context: &mut Context<'_>,
     ) -> Option<()> {
         let tables = context.plane.tables();
         let Role::Tunnel(tunnel) = &tables.port(port).role else { return None };
         let sa = tunnel.sealing.as_ref()?.iter().next()?;
         // The peer may lack a network, so each is tried while nothing is answered.
         let state = self.prober()?.status(port)?.state;
-        let count = if matches!(state, State::Base | State::Unanswered) { usize::MAX } else { 1 };
-        let networks = tunnel.networks.iter().filter(|network| network.encrypted).take(count);
+        let in_all = matches!(state, State::Base | State::Unanswered);
         let ip_len =
             if tunnel.underlay.address.is_ipv4() { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
         let overhead = ip_len + sa.in_udp.map_or(0, |_| udp::HEADER_LEN) + ESP_VXLAN_LEN;
         let device_mtu = usize::from(context.model().underlay.as_ref()?.mtu.bytes());
-        let mut frames = Vec::new();
-        for network in networks {
-            let host = tables.segment(network.segment)?.host.as_ref()?.port;
-            for &Probe { size, sequence, token } in probes {
-                let notice = Notice::MtuProbe(MtuProbe { size, sequence, token });
-                let mut frame = notice.frame(mtu_probe::SOURCE.to_u64());
-                // ESP has only lengths that are multiples of four. A longer probe proves `size` too.
-                let size = usize::from(size).next_multiple_of(4).min(device_mtu / 4 * 4);
-                frame.resize(size.saturating_sub(overhead).max(frame.len()), 0);
-                self.prober()?.note_probe_bytes(port, frame.len() as u64);
-                let to = Some(Egress { port, segment: network.segment });
-                frames.push(Outgoing { host, to, frame: frame.into() });
-            }
+        for &Probe { size, sequence, token } in probes {
+            let notice = Notice::MtuProbe(MtuProbe { size, sequence, token });
+            let mut frame = notice.frame(mtu_probe::SOURCE.to_u64());
+            // ESP has only lengths that are multiples of four. A longer probe proves `size` too.
+            let size = usize::from(size).next_multiple_of(4).min(device_mtu / 4 * 4);
+            frame.resize(size.saturating_sub(overhead).max(frame.len()), 0);
+            context.send_in_networks((port, true), in_all, &frame);
         }
-        context.plane.send_from_host_stack(frames);
         Some(())
-    }
-
-    /// Tells the prober which paths are in use. Call it about once a second.
-    pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
-        let mut total_bytes = 0;
-        for peer in model.peers.values() {
-            let Some(counters) = plane.tunnel_counters(peer.id) else { continue };
-            let sent_bytes = sum(counters, |worker| worker.tx_bytes.read());
-            self.prober().inspect(|prober| prober.note_traffic(peer.id, sent_bytes));
-            total_bytes += sent_bytes;
-        }
-        if total_bytes != self.last_tx.0 {
-            self.last_tx = (total_bytes, Some(Instant::now()));
-        }
-    }
-
-    pub(crate) fn last_traffic(&self) -> Option<Instant> {
-        self.last_tx.1
     }
 
     pub(crate) fn prober(&self) -> Option<&Rc<Prober>> {

@@ -3,12 +3,14 @@
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
 use dataplane::wire::esp;
+use model::LinkPeer;
 use model::check::Warning;
 use model::objects::Peer;
 
 use super::hubs::network_of;
 use super::next_hops::peer_by_port;
 use super::{Tunnels, sites};
+use crate::liveness::Probes;
 use crate::part::View;
 
 impl Tunnels {
@@ -32,6 +34,15 @@ impl Tunnels {
                 |problem, fix| problems.push(Warning::new("network", name, problem, fix));
             for (part, error) in self.sites.errors() {
                 report(format!("its {part} cannot be set: {error}"), "run `heddle doctor`");
+            }
+            for LinkPeer { peer, .. } in &link.peers {
+                let tunnel = *paths.liveness(peer.id).tunnel(link.network.spec.is_encrypted());
+                // A site with negotiated keys has its own report.
+                if tunnel.schedule.probes == Probes::None && tunnel.fault().is_some() {
+                    let problem =
+                        format!("{} answers no keepalives, so it is avoided", peer.spec.name);
+                    report(problem, "check that heddle runs there, and run `heddle doctor`");
+                }
             }
             let other_routes = sites::other_routes(model, paths, link);
             for (subnet, device) in other_routes.unwrap_or_default() {

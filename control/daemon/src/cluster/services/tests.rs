@@ -371,7 +371,8 @@ fn backends_on_a_persistently_suspect_host_are_avoided_while_others_exist() {
 fn backends_behind_a_blocked_tunnel_are_avoided() {
     let [mut first, _] = hosts_with_configured_service();
     assert_eq!(backend_rows(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
-    (0..4).for_each(|_| first.daemon.maintain_cluster());
+    (0..4).for_each(|_| first.daemon.switch_mut().maintain().unwrap());
+    first.daemon.maintain_cluster();
     assert_eq!(backend_rows(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
 }
 

@@ -95,7 +95,7 @@ fn idle_paths_are_probed_rarely_and_rechecked_when_traffic_resumes() {
     let sent_count = sim.run_for(Duration::from_secs(600), 1500);
     assert!((1000..=1150).contains(&sent_count), "{sent_count}");
     for peer in 0..100 {
-        assert!(sim.scheduler.note_traffic(PortId(peer), 67 + 1400, sim.now));
+        assert!(sim.scheduler.note_traffic(PortId(peer), 1400, sim.now));
     }
     sim.run_for(Duration::from_millis(1500 + 3 * 250 + 1), 1400);
     assert!((0..100).all(|peer| sim.scheduler.mtu(PortId(peer)) == Some(1400)));
