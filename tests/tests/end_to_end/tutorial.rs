@@ -56,9 +56,14 @@ fn run_step(hosts: &[Machine], step: &str, printed: &mut BTreeMap<&str, String>)
         printed.iter().fold(line.to_owned(), |line, (name, value)| line.replace(name, value));
     if !expected.is_empty() {
         // Only commands with expected output are retried, because those are read-only.
+        let mut previous = None;
         return wait_within(&line, CONVERGENCE_TIMEOUT, || {
             let output = host.try_run(&line);
-            String::from_utf8_lossy(&output.stdout).trim() == expected
+            let is_expected = String::from_utf8_lossy(&output.stdout).trim() == expected;
+            if !is_expected && previous.as_ref() != Some(&output) {
+                eprintln!("{line}: {:?}", previous.insert(output));
+            }
+            is_expected
         });
     }
     let stdout = host.run(&line);

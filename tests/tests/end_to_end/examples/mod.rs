@@ -155,19 +155,16 @@ fn a_guest_keeps_its_routed_public_address_in_both_directions() {
 #[test]
 fn host_of_virtual_machines_reaches_a_guest_through_its_firewall_and_keeps_its_login() {
     let testbed = Testbed::<Lan<4>>::lan();
-    let [host, desktop, web, firewall] = &testbed.hosts;
+    let [host, _, web, firewall] = &testbed.hosts;
     set_up(host);
     assert_eq!(run_section(&testbed.hosts, SWITCH_PAGE, "A host with VLANs"), [3]);
 
-    [desktop, web, firewall].into_iter().for_each(|guest| _ = guest.run("ip link del eth0"));
     let vlans = [(0, "eth0"), (20, "eth0.20"), (30, "eth0.30")];
     let _guests =
         [("desktop", 1, 1), ("web", 2, 1), ("firewall", 3, 3)].map(|(name, at, count)| {
             let devices = vlans.map(|(vlan, device)| (vlan, (testbed.netns(at), device)));
-            let tagger =
-                Tagger::start((testbed.netns(0), &format!("hdv-{name}")), &devices[..count]);
-            take_guests_mac(&testbed.hosts[at], host, name);
-            tagger
+            replace_card(&testbed.hosts[at], host, name);
+            Tagger::start((testbed.netns(0), &format!("hdv-{name}")), &devices[..count])
         });
     firewall.run(
         "ip address add 192.0.2.254/24 dev eth0 && ip address add 198.51.100.1/24 dev eth0.20 && \
@@ -242,20 +239,24 @@ fn start_guest<const N: usize>(
         ip link set eth0 mtu ${mtu:-1500}
         ip address replace $ip/$mask dev eth0 && ip route replace default via $router"#;
     let machine = &testbed.hosts[guest];
-    machine.run("ip link del eth0 || true");
+    replace_card(machine, &testbed.hosts[host], name);
     let tap = (testbed.netns(host), &*format!("hdv-{name}"));
     let tagger = Tagger::start(tap, &[(0, (testbed.netns(guest), "eth0"))]);
-    take_guests_mac(machine, &testbed.hosts[host], name);
     fs::write(machine.path_via_proc("/usr/local/bin/lease"), APPLY_LEASE).unwrap();
     machine.run("chmod +x /usr/local/bin/lease");
     machine.retry("busybox udhcpc -fnq -t 1 -T 1 -O mtu -s /usr/local/bin/lease");
     tagger
 }
 
-fn take_guests_mac(machine: &Machine, host: &Machine, guest: &str) {
+/// Makes `eth0` a TAP that has a guest's MAC address before its first frame, which heddle would
+/// otherwise report as spoofed.
+fn replace_card(machine: &Machine, host: &Machine, guest: &str) {
     let arguments = host.run(&format!("heddle guest show {guest} --format qemu"));
     let (_, mac) = arguments.split_once("mac=").unwrap();
-    machine.run(&format!("ip link set eth0 address {}", &mac[..17]));
+    machine.run(&format!(
+        "ip link del eth0 && ip tuntap add eth0 mode tap && ip link set eth0 address {}",
+        &mac[..17]
+    ));
 }
 
 /// Frames are dropped until a link is up. `status` reports the drops until two frames have passed.

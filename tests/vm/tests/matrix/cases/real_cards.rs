@@ -1,10 +1,10 @@
-//! The commands of `docs/guide/real-cards.md`. The guest is the tester, and the wire's TAP devices
-//! are the cards of the machine under test.
+//! The commands for real cards in `docs/guide/measuring.md`. The guest is the tester, and the wire's
+//! TAP devices are the cards of the machine under test.
 
 use crate::rig::Guest;
 
 const PAGE: &str =
-    include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide/real-cards.md"));
+    include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide/measuring.md"));
 const EXAMPLES: [(&str, &str); 4] = [
     ("two-cards", example!("two-cards.toml")),
     ("link-a", example!("link-a.toml")),
@@ -38,7 +38,7 @@ pub(crate) fn guide_for_real_cards(guest: &Guest) {
     let run =
         |host: &str, script: &str| try_run(host, script).unwrap_or_else(|error| panic!("{error}"));
     guest.wire().run("for n in 0 1; do ip link set tap$n down nomaster mtu 1500; ip link set tap$n name eth$((n + 1)); done");
-    let mut page = PAGE.to_owned();
+    let mut page = PAGE.split_once("\n## heddle on real cards").unwrap().1.to_owned();
     for (host, placeholder) in [("host-a", "FINGERPRINT_A"), ("host-b", "FINGERPRINT_B")] {
         for (name, file) in EXAMPLES {
             run(host, &format!("mkdir -p examples; cat >examples/{name}.toml <<'END'\n{file}END"));
