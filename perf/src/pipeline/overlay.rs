@@ -39,8 +39,15 @@ pub fn role(port: PortId) -> Role {
         PortId(peer) if port >= TUNNEL => {
             let next_hops = Vec::from_iter(outer_headers(LOCAL_VTEP, peer_ip(peer), OUTER_MACS));
             let networks = vec![Network { segment: SEGMENT, vni: VNI, encrypted: false }];
-            let tunnel =
-                Tunnel { underlay, networks, hops: next_hops, sealing: None, clear_mtu: None };
+            let alias = pipelines::tables::host::alias(peer_ip(peer).into(), true);
+            let tunnel = Tunnel {
+                underlay,
+                networks,
+                hops: next_hops,
+                sealing: None,
+                clear_mtu: None,
+                alias,
+            };
             Role::Tunnel(Arc::new(tunnel))
         }
         _ => Role::Endpoint(SEGMENT),

@@ -77,7 +77,9 @@ impl SaPair {
         let underlay =
             Arc::new(Underlay { id: UNDERLAY, address, port: 4789, checksum: params.is_v6 });
         let (networks, hops, sealing, clear_mtu) = Default::default();
-        let tunnel = Tunnel { underlay: Arc::clone(&underlay), networks, hops, sealing, clear_mtu };
+        let alias = address.into();
+        let tunnel =
+            Tunnel { underlay: Arc::clone(&underlay), networks, hops, sealing, clear_mtu, alias };
         let mut tables = Tables::new(67);
         tables.ports.row_mut(UNDERLAY.index()).role = Role::Underlay(Arc::clone(&underlay));
         tables.ports.row_mut(PEER.index()).role = Role::Tunnel(Arc::new(tunnel));

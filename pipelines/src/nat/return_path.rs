@@ -43,7 +43,7 @@ use crate::tables::{Role, SegmentFlags, Tables};
 impl Entry {
     pub(crate) fn of_peer(from: &Origin<'_>) -> Option<Self> {
         let Role::Tunnel(tunnel) = &from.port.role else { return None };
-        Some(Self::Peer(alias(tunnel.hops.first()?.destination().into(), true)))
+        Some(Self::Peer(tunnel.alias))
     }
 
     /// The client's address and port for the conntrack key. The gateway's address is the same on

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dataplane::ids::{Mtu, PortId, SegmentId, Vni, WorkerId};
 
+use crate::packet::address::Address;
 use crate::packet::outer::Template;
 use crate::tables::sa;
 use crate::tables::sa::OutboundSet;
@@ -37,6 +38,8 @@ pub struct Tunnel {
     /// The MTU of cleartext networks, if the peer also has encrypted ones. The port's MTU is then
     /// that of the encrypted ones.
     pub clear_mtu: Option<Mtu>,
+    /// The peer's IPv4 [alias](super::host::alias), which stays when a NAT gives it another address.
+    pub alias: Address,
 }
 
 impl Tunnel {

@@ -27,7 +27,9 @@ pub(crate) fn add_overlay(tables: &mut Tables, local: &str, peers: [&str; 2], ch
         let hops = vec![Template::new(&outer).unwrap()];
         let networks = vec![Network { segment: SECURED, vni, encrypted: false }];
         let underlay = Arc::clone(&underlay);
-        let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
+        let alias = pipelines::tables::host::alias(ip(peer).into(), true);
+        let tunnel =
+            Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None, alias });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap());
         *tables.port_mut(port.0) =
             Port { role, mtu, isolation: Isolation::PEER, ..Port::default() };

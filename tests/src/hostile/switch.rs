@@ -510,7 +510,9 @@ fn add_overlay(tables: &mut Tables) {
             Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, encrypted: true },
         ];
         let underlay = Arc::clone(&underlay);
-        let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
+        let alias = pipelines::tables::host::alias(destination.into(), true);
+        let tunnel =
+            Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None, alias });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap_or(Mtu::ETHERNET));
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, isolation: Isolation::PEER, ..Port::default() };

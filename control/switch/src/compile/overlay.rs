@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use base::hash::fnv1a;
 use config::overlay_mtu;
 use dataplane::ids::{Mtu, PortId, SegmentId};
 use dataplane::wire::ipv6;
@@ -119,6 +120,7 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         hops,
         sealing: paths.outbound_sas(peer.id).cloned(),
         clear_mtu: inner_mtu(underlay, source, path_mtu, false).filter(|_| is_encrypted),
+        alias: alias(identifying_address(peer), true),
     };
     let mtu = inner_mtu(underlay, source, path_mtu, is_encrypted)?.bytes();
     let with_endpoints =
@@ -182,9 +184,14 @@ pub(super) fn remove_addresses(tables: &mut Tables, peer: &Peer) {
     }
 }
 
-fn alias_addresses(peer: &Peer) -> impl Iterator<Item = Address> {
-    let address = peer.known_address();
-    [true, false].into_iter().filter_map(move |is_v4| Some(alias(address?.into(), is_v4)))
+fn alias_addresses(peer: &Peer) -> [Address; 2] {
+    [true, false].map(|is_v4| alias(identifying_address(peer), is_v4))
+}
+
+/// A peer's configured address, or else one that follows from its name.
+fn identifying_address(peer: &Peer) -> Address {
+    let of_name = || Address::from_words([u64::MAX, fnv1a(peer.spec.name.bytes())]);
+    peer.known_address().map_or_else(of_name, Address::from)
 }
 
 /// Removes a network's VNI from the lookup table, unless it now belongs to another network.

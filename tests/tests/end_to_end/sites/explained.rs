@@ -218,8 +218,6 @@ impl World {
             self.internet.star_config(site).replace(&first, &(list + &first))
         };
         let hub = with_subnets(SERVER, "192.168.1.0/24", &settings.hub_subnets);
-        // The office of the overlay has a fixed address.
-        let hub = hub.replace("name = \"site-2\"", "name = \"site-2\"\naddress = \"10.2.0.2\"");
         self.internet.reload(SERVER, &(hub + &self.hub_tables(settings)));
         for office in 1..3 {
             let file = with_subnets(office, "192.168.0.0/16", &settings.office_subnets);
