@@ -67,7 +67,8 @@ pub use plan::{
     Kind, Plan, container_mac, host_section, host_veth_name, service_toml, tcp_and_udp,
 };
 pub use process::{
-    KillOnDrop, output_with_input, result_of, send_signal, stdout_of, while_stopped, write_script,
+    KillOnDrop, output_with_input, result_of, send_signal, stdout_of, tool_directory,
+    while_stopped, write_script,
 };
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;

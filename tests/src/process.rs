@@ -26,6 +26,19 @@ pub fn write_script(path: &Path, commands: &str) -> PathBuf {
     path.to_owned()
 }
 
+/// The directory in the environment variable `variable`, which a step of `tests/run` fills.
+///
+/// # Panics
+/// If the directory is missing. `tests/run --repeat` reads the step's name from the message.
+pub fn tool_directory(variable: &str, step: &str) -> String {
+    let directory = std::env::var(variable).unwrap_or_default();
+    assert!(
+        Path::new(&directory).is_dir(),
+        "{variable} names no directory: run `tests/run {step}`"
+    );
+    directory
+}
+
 /// Runs a command that must succeed. Returns its standard output.
 #[track_caller]
 pub fn stdout_of(command: &mut Command) -> String {

@@ -1,8 +1,6 @@
 //! Real Podman and netavark. The scenarios also run with Podman's bridge driver, which is the
 //! expected behaviour.
 
-use std::env;
-
 use tests::prelude::*;
 
 use super::cgroup::Cgroup;
@@ -48,7 +46,7 @@ struct Podman {
 
 impl Podman {
     fn install(driver: &'static str) -> Self {
-        let root = env::var("HEDDLE_PODMAN").expect("`tests/run podman` unpacks Podman");
+        let root = tests::tool_directory("HEDDLE_PODMAN", "podman");
         let podman = Self { testbed: Testbed::lan(), cgroup: Cgroup::new(), driver };
         podman.cgroup.mount(podman.host());
         podman.run(&format!("root='{root}'\n{INSTALL_SCRIPT}"));

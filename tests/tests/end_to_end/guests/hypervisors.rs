@@ -42,8 +42,7 @@ fn domain(elements: &str) -> String {
 
 fn start<const N: usize>() -> Testbed<Lan<N>> {
     let testbed = Testbed::<Lan<N>>::lan();
-    let image =
-        PathBuf::from(std::env::var_os("HEDDLE_GUEST").expect("run `tests/run guest-image`"));
+    let image = PathBuf::from(tests::tool_directory("HEDDLE_GUEST", "guest-image"));
     for host in &testbed.hosts {
         set_up(host);
         for file in ["vmlinuz", "initrd"] {

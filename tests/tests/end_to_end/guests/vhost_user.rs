@@ -391,7 +391,7 @@ fn testpmd_passes_intact_frames() {
             hosts.create_vhost_port(0, number, role);
             hosts.on(0).run(&format!("guest show vm{number} --format dpdk"))
         });
-    let tools = std::env::var("HEDDLE_GENERATORS").expect("run `tests/run generators`");
+    let tools = tests::tool_directory("HEDDLE_GENERATORS", "generators");
     let arguments = format!(
         "--no-pci --no-telemetry --no-huge --legacy-mem --no-shconf -m 128 --lcores 0@0,1@0 \
          --vdev net_pcap0,rx_pcap={} {first} {second} --vdev net_pcap1,tx_pcap={} -- \

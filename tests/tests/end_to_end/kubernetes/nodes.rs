@@ -2,8 +2,6 @@
 //! first, and containerd, a kubelet and kube-proxy on each. Pods name their nodes, so there is no
 //! scheduler.
 
-use std::env;
-
 use perf::lab::flannel::{self, POD_RANGE};
 use serde::de::{Deserialize, DeserializeOwned};
 use tests::prelude::*;
@@ -141,7 +139,7 @@ impl Nodes {
             fs::copy(self.testbed.directory().join(file), config_dir.join(file)).unwrap();
         }
         fs::write(config_dir.join("node.sh"), include_str!("node.sh")).unwrap();
-        let binary_path = env::var("HEDDLE_KUBERNETES_PATH").expect("the environment of tests/run");
+        let binary_path = tests::tool_directory("HEDDLE_KUBERNETES_PATH", "kubernetes-tools");
         let addresses = Family::BOTH.map(|family| lan_address(11 + node, family).to_string());
         let [ipv4, ipv6] = addresses.each_ref().map(String::as_str);
         machine.run(&format!(
