@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use config::{Firewall, GatewayMode};
 
 use crate::firewall::Flow;
-use crate::ruleset::listed_networks;
-use crate::{Forward, HostSetup, NetworkDevice};
+use crate::ruleset::{exits, listed_networks};
+use crate::{Forward, HostSetup, NetworkDevice, SiteLink};
 
 impl HostSetup {
     /// Whether they drop a packet from the device `input` that is not translated.
@@ -22,6 +22,13 @@ impl HostSetup {
             None => self.is_internal(input) || subnets.any(|subnet| subnet.contains(&address)),
         };
         self.firewall != Firewall::Off && flow.is_new && is_closed
+    }
+
+    /// Whether they keep the internet's new connection from the link `output`, whose exit this is.
+    pub fn closes_link_to(&self, [input, output]: [&str; 2], flow: &Flow) -> bool {
+        let is_own =
+            [output, &self.device].contains(&input) || self.on_link().any(|it| it.name == input);
+        flow.is_new && !is_own && self.is_internet_for(output, flow.source)
     }
 
     /// Whether they forward nothing from this device to another.
@@ -62,6 +69,7 @@ impl HostSetup {
             Some(network) if !network.translates(is_v4) => None,
             Some(network) if !is_to_network => network.snat_address(is_v4).or(own),
             Some(network) => own.filter(|_| network.mode(is_v4) == GatewayMode::Unfiltered),
+            None if input != output && self.is_internet_for(input, destination) => own,
             None => own.filter(|_| input == self.device && !is_to_network),
         };
         translated.unwrap_or(source)
@@ -70,6 +78,14 @@ impl HostSetup {
     /// Whether `device` is a routed link that lists this address of a network.
     fn lists(&self, device: &str, address: IpAddr) -> bool {
         listed_networks(self).any(|(link, subnet)| link == device && subnet.contains(&address))
+    }
+
+    /// Whether this host is the exit of the link `device`, and does not list an address.
+    fn is_internet_for(&self, device: &str, address: IpAddr) -> bool {
+        let is_unlisted = |link: &SiteLink| !link.subnets.iter().any(|it| it.contains(&address));
+        let mut links =
+            exits(self).filter(|link| link.device == device && link.is_v4 == address.is_ipv4());
+        self.firewall != Firewall::Off && links.any(is_unlisted)
     }
 
     fn admits(&self, device: &NetworkDevice, input: &str, flow: &Flow) -> bool {

@@ -156,6 +156,29 @@ impl Model {
         &self.routed_links
     }
 
+    /// Reorders the peers of each link, for a simulation of the routes that are in use.
+    pub fn reorder_link_peers(&mut self, order: impl Fn(&RoutedLink) -> Vec<&LinkPeer>) {
+        for link in Arc::make_mut(&mut self.routed_links) {
+            link.peers = order(link).into_iter().cloned().collect();
+        }
+    }
+
+    /// The default routes among the peers' subnets.
+    pub fn default_routes_of_peers(&self) -> impl Iterator<Item = IpNet> {
+        let subnets = self.peers.values().flat_map(|peer| &peer.spec.subnets);
+        subnets.copied().filter(|subnet| subnet.prefix_len() == 0)
+    }
+
+    /// Whether a link's port lists an address of a network's subnets, or one of its VIPs.
+    pub fn is_listed(&self, network: &Network) -> bool {
+        self.routed_links.iter().flat_map(RoutedLink::own_subnets).any(|listed| {
+            let mut subnets = network.spec.subnets.iter().map(|subnet| subnet.prefix);
+            let mut vips = self.services_of(network.id).flat_map(|service| &service.vips);
+            subnets.any(|subnet| subnet.contains(&listed) || listed.contains(&subnet))
+                || vips.any(|vip| listed.contains(vip))
+        })
+    }
+
     /// Finds the routed links, after the peers and the ports are planned.
     pub(crate) fn index_routed_links(&mut self) {
         let ports = self.members().filter(|endpoint| endpoint.spec.is_host());

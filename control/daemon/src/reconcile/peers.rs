@@ -6,13 +6,15 @@ use std::time::Instant;
 
 use config::PeerAddress;
 use switch::SwitchError;
-use switch::plane::sum;
 
 use super::{ClusterHooks, LocalState};
 use crate::Error;
 
+/// The rounds without a packet after which a peer may have moved.
+const SILENT_ROUNDS: u32 = 5;
+
 impl LocalState {
-    /// Sends keepalives, renews the keys of peers that stay silent, and applies new addresses.
+    /// Renews the keys of peers that stay silent, and applies new addresses.
     pub(crate) fn maintain_peers(
         &mut self,
         cluster: &mut impl ClusterHooks,
@@ -22,10 +24,12 @@ impl LocalState {
         if self.keys.follow_replacement(&state_dir, &self.switch) {
             self.update_key_peers();
         }
-        for peer in self.switch.maintain_tunnels()? {
+        for peer in self.switch.tunnels.take_stale_peers() {
             self.keys.thread.rekey(peer);
         }
-        let names = self.activity_by_host_name();
+        let names = self.silence_by_host_name();
+        let has_default_route = self.model().default_routes_of_peers().next().is_some();
+        self.peer_names.needs_bypass = has_default_route;
         if self.peer_names.poll(&names, Instant::now()) {
             match self.replan(cluster) {
                 Err(Error::Switch(error)) => return Err(error),
@@ -45,15 +49,13 @@ impl LocalState {
         Ok(())
     }
 
-    /// For each name, a number that grows while its peers are known to be at their addresses.
-    fn activity_by_host_name(&self) -> BTreeMap<String, u64> {
+    /// For each name, whether all its peers are silent.
+    fn silence_by_host_name(&self) -> BTreeMap<String, bool> {
         let mut names = BTreeMap::new();
         for peer in self.model().dynamic_peers() {
             let PeerAddress::Name(name) = &peer.spec.address else { continue };
-            let counters = self.switch.plane.tunnel_counters(peer.id);
-            *names.entry(name.clone()).or_default() += counters
-                .map_or(0, |counters| sum(counters, |worker| worker.rx_packets.read()))
-                + self.switch.tunnels.quiet_seconds(peer.id);
+            let liveness = self.switch.peer_paths().liveness(peer.id);
+            *names.entry(name.clone()).or_insert(true) &= liveness.is_missing_for(SILENT_ROUNDS);
         }
         names
     }

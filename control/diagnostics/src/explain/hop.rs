@@ -177,6 +177,11 @@ impl HostKernel<'_> {
         if verdict.as_ref().is_some_and(|verdict| !verdict.may_leave_by(outlet.device)) {
             return Ok(verdict.map(Hop::end));
         }
+        if transit.device().is_some_and(|input| {
+            self.setup.closes_link_to([input, outlet.device], &transit.headers())
+        }) {
+            return Ok(Some(Hop::end(KernelVerdict::for_closed_link())));
+        }
         if let Input::Heddle(input) = transit.input {
             let own = linked
                 .map_or_else(|| self.gateway_for(to.ip()), |(link, _)| link.source_for(to.ip()));

@@ -89,6 +89,14 @@ impl KernelVerdict {
         Self::dropped("host_firewall", sentence, remedy)
     }
 
+    pub(super) fn for_closed_link() -> Self {
+        Self::dropped(
+            "host_firewall",
+            "heddle's rules on the host admit no new connection from the internet into the link",
+            "Forward a port to that address by DNAT, or add the client's subnet to `subnets` of the link's port.",
+        )
+    }
+
     pub(super) fn for_unpublished_port() -> Self {
         let Dropped { reason, remedy, .. } = drops::NOT_TUNNELED.into();
         Self::dropped(&reason, UNPUBLISHED_PORT, &remedy)

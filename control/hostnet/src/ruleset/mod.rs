@@ -22,7 +22,7 @@ use crate::{Forward, HostSetup, NetworkDevice};
 pub(crate) use guard::{guard_name, guard_table};
 pub(crate) use marks::ROUTE_MARK;
 use published::PublishedRules;
-pub(crate) use sites::listed_networks;
+pub(crate) use sites::{exits, listed_networks};
 
 /// The DNAT chains run just before `NF_IP_PRI_NAT_DST`, so they precede Docker's rules for a port
 /// that its swarm also publishes.

@@ -36,7 +36,7 @@ pub(super) fn snat_exemptions(setup: &HostSetup) -> impl Iterator<Item = Rule> {
     from_networks.chain(from_peers).map(|conditions| Rule::new(conditions, Action::Accept))
 }
 
-pub(super) fn exits(setup: &HostSetup) -> impl Iterator<Item = &SiteLink> {
+pub(crate) fn exits(setup: &HostSetup) -> impl Iterator<Item = &SiteLink> {
     setup.site_links.iter().filter(|link| link.is_exit)
 }
 

@@ -1,8 +1,9 @@
 //! Warnings about routed links whose keys do not fit together.
 
 use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 
-use config::{GatewayMode, PeerAddress};
+use config::{GatewayMode, Io, ParentKind, PeerAddress};
 use ipnet::IpNet;
 
 use super::Warning;
@@ -48,13 +49,10 @@ fn shared_subnets(links: &[RoutedLink]) -> Vec<Warning> {
             let fix = match segment {
                 _ if owner == name => continue,
                 Some(segment) if segment == link.segment() && subnet != hop.into() => {
-                    if network.hub {
-                        "give each site its own subnets, unless both peers lead to one site"
-                    } else if network.is_encrypted() && it.peer.spec.fingerprint.is_some() {
+                    if !network.hub {
                         continue;
-                    } else {
-                        "set `encrypted` and each peer's `fingerprint`, or heddle cannot tell which is alive"
                     }
+                    "give each site its own subnets, unless both peers lead to one site"
                 }
                 _ => "give each site its own subnets",
             };
@@ -83,11 +81,18 @@ fn unanswered_peer(model: &Model) -> Option<Warning> {
 /// A network of this host whose addresses a link's port lists, and which the peers do not reach.
 fn closed_network(model: &Model, link: &RoutedLink, network: &Network) -> Option<Warning> {
     let (spec, listed) = (&network.spec, Vec::from_iter(link.own_subnets()));
-    let (problem, fix) = if spec.parent.is_some() {
-        let mut vips = model.services_of(network.id).flat_map(|service| &service.vips);
-        let vip =
-            vips.find(|vip| !spec.host_member && listed.iter().any(|it| it.contains(*vip)))?;
-        (format!("its VIP {vip}"), "set `host_member = true`".to_owned())
+    let (problem, fix) = if let Some(parent) = &spec.parent {
+        let is_listed = |address: &IpAddr| listed.iter().any(|it| it.contains(address));
+        let containers = model.endpoints_of(&spec.name).filter(|it| {
+            !spec.host_member && !it.spec.is_host() && model.guest(&it.spec.name).is_none()
+        });
+        let containers = containers.flat_map(|it| it.addresses.iter().map(IpNet::addr));
+        let has_filters =
+            parent.kind == ParentKind::Macvlan && parent.io != Io::AfXdp && !spec.isolated;
+        let vips = model.services_of(network.id).flat_map(|service| service.vips.iter().copied());
+        let address =
+            vips.filter(|_| !has_filters && !spec.host_member).chain(containers).find(is_listed)?;
+        (format!("its {address}"), "set `host_member = true`".to_owned())
     } else {
         let is_covered = |subnet: &IpNet| {
             spec.mode(subnet.addr().is_ipv4()) == GatewayMode::Nat

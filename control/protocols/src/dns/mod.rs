@@ -60,7 +60,7 @@ use pipelines::tables::dns_responses::{DnsResponses, ResponseSource};
 
 pub use answer::{TTL, answer};
 pub use cache::{Cache, Key};
-pub use client::lookup;
+pub use client::{LOOKUP_PORTS, lookup, lookup_at};
 pub use engine_resolver::RESOLVER_ADDRESS;
 pub use forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
 pub use message::{InvalidQuery, QueryTransport, Request, Response};

@@ -160,7 +160,9 @@ impl Devices {
         }
         self.isolation.follow(changes, next);
         self.update_isolation(context);
-        if affects_ports(changes) || changes.is_empty() {
+        let may_list_vips =
+            !next.routed_links().is_empty() && changes.iter().any(Change::concerns_service);
+        if affects_ports(changes) || changes.is_empty() || may_list_vips {
             self.parents.apply(next, context.plane, context.ports, false);
         }
         if affects_ports(changes) {

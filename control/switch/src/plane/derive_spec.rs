@@ -140,7 +140,9 @@ pub(super) fn parent_spec(uplink: &Uplink, model: &Model) -> PortSpec {
         network.spec.parent.as_ref().is_some_and(|parent| parent.device == name)
     };
     let network = model.networks.values().find(uses_parent);
-    let prefers_offload = network.is_some_and(|network| has_offloaded_endpoint(model, network));
+    // The routes to a listed VIP need the filters that an offloaded endpoint's have.
+    let prefers_offload =
+        network.is_some_and(|it| has_offloaded_endpoint(model, it) || model.is_listed(it));
     PortSpec::Host(HostDevice::Parent {
         name,
         io: uplink.io,

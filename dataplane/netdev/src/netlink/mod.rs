@@ -23,6 +23,7 @@ mod nexthop;
 pub mod nftables;
 pub mod on_link;
 pub mod paths;
+pub mod port_route;
 pub mod qdisc;
 mod raw;
 pub mod route;

@@ -21,7 +21,7 @@ use super::{Context, Error, Netlink, ignore_errnos};
 pub(super) const TABLE_ID_BASE: u32 = 0x6865_0000;
 /// The priority of heddle's policy rules, ahead of the main table's 32766
 /// (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
-const RULE_PRIORITY: u32 = 32_000;
+pub(super) const RULE_PRIORITY: u32 = 32_000;
 
 impl Netlink {
     /// For each `(source, gateway)`, routes packets from that source via the gateway, unless the

@@ -41,7 +41,7 @@ const DELAY: Duration = Duration::from_millis(1800);
 const TTL: u32 = 1;
 
 #[derive(Clone, Default)]
-pub(super) struct Internet {
+pub(crate) struct Internet {
     /// The name and the source of each query.
     queries: Arc<Mutex<Vec<(String, IpAddr)>>>,
 }
@@ -58,7 +58,7 @@ impl Internet {
         internet
     }
 
-    pub(super) fn serve_dns(&self, namespace: &impl Namespace, address: IpAddr) {
+    pub(crate) fn serve_dns(&self, namespace: &impl Namespace, address: IpAddr) {
         let server = self.clone();
         serve_udp(namespace.bind_udp((address, 53)), move |query, client| {
             let mut response = server.respond(query, client, address, "udp");

@@ -5,7 +5,7 @@ mod docker;
 mod domains;
 mod engine_mounts;
 mod generated;
-mod internet;
+pub(crate) mod internet;
 mod log;
 mod lookups;
 mod map;

@@ -4,6 +4,7 @@
 
 use tests::prelude::*;
 
+use super::features::{Equipment, Features};
 use super::interference::{Daemon, Interference};
 use super::internet::{Internet, Line, Nat, SERVER};
 
@@ -20,24 +21,42 @@ fn bridged_sites_reach_each_other_through_faults() {
     run_layouts(false);
 }
 
+#[test]
+fn a_star_has_every_feature_at_once() {
+    let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
+    let (office, server) = (Some(1), Some(SERVER));
+    let features = Features {
+        has_second_hub: true,
+        default_routes: office,
+        firewalld: server,
+        network: server,
+    };
+    let equipment = features.start(&mut internet);
+    check_all_pairs(&internet, &equipment, false);
+    internet.assert_no_cleartext();
+}
+
 fn run_layouts(is_routed: bool) {
     let first_seed: u64 = env_number("HEDDLE_SEED", 67);
     for seed in first_seed..first_seed + env_number("HEDDLE_LAYOUTS", short_or_full(1, 12)) {
         let random = &mut Random::new(2 * seed + u64::from(is_routed));
         let lines = generate_lines(random);
         let filters_icmp = random.choose(&[false, true]);
-        println!("seed {seed}: ICMP filtered: {filters_icmp}, {lines:?}");
+        let features =
+            if is_routed { Features::generate(random, lines.len()) } else { Features::default() };
+        println!("seed {seed}: ICMP filtered: {filters_icmp}, {lines:?}, {features:?}");
         let mut internet = Internet::build(&lines, is_routed);
         if filters_icmp {
             internet.filter_icmp();
         }
-        internet.start_star();
-        check_all_pairs(&internet, filters_icmp);
+        let equipment = features.start(&mut internet);
+        check_all_pairs(&internet, &equipment, filters_icmp);
         let office = 1 + random.below(lines.len() - 1);
         apply_fault(&mut internet, office, random);
-        check_all_pairs(&internet, filters_icmp);
+        check_all_pairs(&internet, &equipment, filters_icmp);
         if seed - first_seed < LAYOUTS_WITH_INTERFERENCE {
             interfere(&mut internet, office, random);
+            equipment.check(&internet);
         }
         if is_routed {
             check_foreign_source(&internet, office);
@@ -66,7 +85,7 @@ fn generate_lines(random: &mut Random) -> Vec<Line> {
     lines
 }
 
-fn check_all_pairs(internet: &Internet, filters_icmp: bool) {
+fn check_all_pairs(internet: &Internet, equipment: &Equipment, filters_icmp: bool) {
     let sites = &internet.sites;
     let loses_fragments = |site: usize| {
         let Line { mtu, server_address, .. } = sites[site].line;
@@ -76,7 +95,7 @@ fn check_all_pairs(internet: &Internet, filters_icmp: bool) {
             && mtu.min(sites[SERVER].line.mtu) < 1500
     };
     for from in 1..sites.len() {
-        for to in 0..from {
+        for to in (0..from).filter(|to| internet.are_linked(from, *to)) {
             internet.check_tcp(from, to);
             match [from, to].into_iter().find(|site| loses_fragments(*site)) {
                 Some(site) => internet.wait_for_problem(site, "sends no ICMPv6 errors"),
@@ -84,6 +103,7 @@ fn check_all_pairs(internet: &Internet, filters_icmp: bool) {
             }
         }
     }
+    equipment.check(internet);
 }
 
 fn apply_fault(internet: &mut Internet, office: usize, random: &mut Random) {

@@ -7,7 +7,9 @@ use tests::prelude::*;
 pub(super) const SERVER: usize = 0;
 /// The server's first, floating and IPv6 addresses.
 pub(super) const SERVER_ADDRESSES: [&str; 3] = ["10.1.0.2", "203.0.113.9", "2001:db8:1::2"];
-const PORT: u16 = 80;
+const SUMMARIES: [&str; 2] = ["192.168.0.0/16", "fd00::/16"];
+const DEFAULT_ROUTES: [&str; 2] = ["0.0.0.0/0", "::/0"];
+pub(super) const PORT: u16 = 80;
 pub(super) const ECHO_PORT: u16 = 7;
 const FORWARDING: &str = "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv6.conf.default.accept_dad=0";
 /// Counts what is neither ESP, a key exchange nor the underlay's own ICMP.
@@ -53,6 +55,13 @@ pub(super) struct Site {
     /// The commands that add the host's own routes again.
     pub(super) restore_routes: String,
     pub(super) directory: PathBuf,
+    /// What [`Internet::start`] runs.
+    pub(super) program: PathBuf,
+    /// The subnets that the site lists beside its LAN's, and the tables of their networks.
+    pub(super) subnets: Vec<String>,
+    pub(super) own_tables: String,
+    /// Whether an office reaches the internet through its hubs, or a hub lets the offices out.
+    pub(super) has_default_routes: bool,
     host_keys: String,
     fingerprint: String,
 }
@@ -151,6 +160,10 @@ impl Internet {
             gateways: [ip(&format!("10.{r}.0.1")), ip(&format!("2001:db8:{r}::1"))],
             restore_routes: self.route_commands(n, r),
             directory,
+            program: heddle(),
+            subnets: Vec::new(),
+            own_tables: String::new(),
+            has_default_routes: false,
             host_keys,
             fingerprint,
         });
@@ -212,8 +225,13 @@ impl Internet {
         *self.second_hub.insert(self.sites.len() - 1)
     }
 
-    fn is_hub(&self, site: usize) -> bool {
+    pub(super) fn is_hub(&self, site: usize) -> bool {
         site == SERVER || self.second_hub == Some(site)
+    }
+
+    /// Whether a star joins two sites.
+    pub(super) fn are_linked(&self, first: usize, second: usize) -> bool {
+        first != second && !(self.is_hub(first) && self.is_hub(second))
     }
 
     /// The file of a star with the server as its hub.
@@ -239,10 +257,7 @@ impl Internet {
             }
             if self.is_routed {
                 text += &format!("link_address = [\"10.99.0.{p}\", \"fd99::{p}\"]\n");
-                text += &match self.is_hub(peer) {
-                    true => "subnets = [\"192.168.0.0/16\", \"fd00::/16\", \"10.99.0.0/24\", \"fd99::/64\"]\n".to_owned(),
-                    false => format!("subnets = [\"192.168.{p}.0/24\", \"fd00:{p}::/64\"]\n"),
-                };
+                text += &format!("subnets = {:?}\n", self.subnets_behind(peer, site));
             }
         }
         let names = Vec::from_iter(peers.iter().map(|peer| format!("site-{}", peer + 1)));
@@ -251,25 +266,44 @@ impl Internet {
              hub = {is_hub}\npeers = {names:?}\n[[port]]\nname = \"link\"\nnetwork = \"link\"\n",
             !self.is_routed
         );
+        let mut subnets = self.own_subnets(site);
+        if is_hub && self.sites[site].has_default_routes {
+            subnets.extend(DEFAULT_ROUTES.map(str::to_owned));
+        }
         text + &match self.is_routed {
             true => format!(
                 "kind = \"host\"\ndevice = \"sites\"\naddress = [\"10.99.0.{n}/24\", \"fd99::{n}/64\"]\n\
-                 subnets = [\"192.168.{n}.0/24\", \"fd00:{n}::/64\"]\n"
+                 subnets = {subnets:?}\n{}",
+                self.sites[site].own_tables
             ),
             false => "kind = \"device\"\ndevice = \"eth1\"\nlan = true\n".to_owned(),
         }
     }
 
-    /// Starts a site's heddle, after it has killed a running one.
-    pub(super) fn start(&mut self, site: usize, tables: &str) {
-        self.start_program(site, &heddle(), tables);
+    fn own_subnets(&self, site: usize) -> Vec<String> {
+        let lan = [format!("192.168.{}.0/24", site + 1), format!("fd00:{}::/64", site + 1)];
+        [&lan[..], &self.sites[site].subnets].concat()
     }
 
-    pub(super) fn start_program(&mut self, site: usize, program: &Path, tables: &str) {
+    /// The `subnets` of a site's entry for a peer.
+    fn subnets_behind(&self, peer: usize, site: usize) -> Vec<String> {
+        if !self.is_hub(peer) {
+            return self.own_subnets(peer);
+        }
+        let summaries =
+            if self.sites[site].has_default_routes { DEFAULT_ROUTES } else { SUMMARIES };
+        let relayed = summaries.into_iter().chain(["10.99.0.0/24", "fd99::/64"]).map(str::to_owned);
+        // One hub does not lead to the other's LAN.
+        relayed.chain(self.second_hub.into_iter().flat_map(|_| self.own_subnets(peer))).collect()
+    }
+
+    /// Starts a site's heddle, after it has killed a running one.
+    pub(super) fn start(&mut self, site: usize, tables: &str) {
         let site = &mut self.sites[site];
         site.heddle = None;
         let file = site.host_keys.clone() + tables;
-        site.heddle = Some(Switch::start(self.testbed.lab(), &site.host, program, &file).unwrap());
+        site.heddle =
+            Some(Switch::start(self.testbed.lab(), &site.host, &site.program, &file).unwrap());
     }
 
     pub(super) fn start_star(&mut self) {

@@ -44,6 +44,27 @@ fn a_listed_network_of_containers_opens_to_the_link_alone() {
 }
 
 #[test]
+fn a_listed_vip_on_a_parent_is_reached_without_another_key() {
+    let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
+    let vips = ["192.168.1.100", "fd00:1::100"];
+    internet.sites[SERVER].own_tables = format!(
+        "[[network]]\nname = 'lan'\ndriver = 'bridge'\nparent = 'eth0'\n\
+         subnets = ['192.168.1.0/24', 'fd00:1::/64']\ngateway = '192.168.1.11'\ngateway6 = 'fd00:1::11'\n\
+         [[service]]\nname = 'web'\nnetwork = 'lan'\nvip = {vips:?}\nports = [80]\n\
+         backends = ['192.168.1.3', 'fd00:1::3']\nmasquerade = true\n"
+    );
+    internet.start_star();
+    internet.wait_for_link(OFFICE, SERVER);
+    for vip in vips {
+        let mut stream = wait_for_server(&internet.sites[OFFICE].machine, (ip(vip), 80));
+        assert_eq!(read_banner(&mut stream).0, SERVER);
+        send_verified(&stream, &stream, 64 << 10);
+    }
+    assert!(!status_of(&internet, SERVER).contains("host_member"));
+    internet.assert_no_cleartext();
+}
+
+#[test]
 fn a_summary_leaves_the_rest_of_a_subnet_in_which_the_host_has_an_address() {
     let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
     let file = internet.star_config(OFFICE).replace("192.168.2.0/24", "192.168.2.0/23");
@@ -75,8 +96,8 @@ fn status_names_a_chain_that_blocks_the_link() {
 fn firewalld_forwards_the_listed_subnets_into_the_link() {
     let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
     let firewalld = Firewalld::start(internet.sites[OFFICE].host.netns());
-    internet.start(SERVER, &internet.star_config(SERVER));
-    internet.start_program(OFFICE, &firewalld.heddle_wrapper(), &internet.star_config(OFFICE));
+    internet.sites[OFFICE].program = firewalld.heddle_wrapper();
+    internet.start_star();
     for _ in 0..2 {
         wait_within("the policy has its rules", 3 * CONVERGENCE_TIMEOUT, || {
             internet.can_connect(OFFICE, SERVER) && internet.can_connect(SERVER, OFFICE)

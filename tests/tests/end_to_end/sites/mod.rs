@@ -4,6 +4,7 @@
 mod default_route;
 mod ends;
 mod explained;
+mod features;
 mod generated;
 mod hub;
 mod interference;

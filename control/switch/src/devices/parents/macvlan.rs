@@ -1,6 +1,6 @@
 //! Installs tc filters that let the host reach heddle's endpoints on a parent device: all of them
-//! from its macvlan devices, and from the parent itself the guests and the networks with
-//! `host_member`.
+//! from its macvlan devices, and from the parent itself the guests, the VIPs that a routed link lists,
+//! and the networks with `host_member`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +77,7 @@ impl Macvlans {
     }
 }
 
-/// The parents that have guests or a network with `host_member`, or both endpoints and macvlan
+/// The parents that have guests, listed VIPs or a network with `host_member`, or both endpoints and macvlan
 /// devices.
 fn desired_filters(model: &Model) -> Result<BTreeMap<String, Members>, netlink::Error> {
     let mut desired = BTreeMap::new();
@@ -87,7 +87,8 @@ fn desired_filters(model: &Model) -> Result<BTreeMap<String, Members>, netlink::
     let mut netlink = Netlink::open()?;
     let macvlans = netlink.bridged_macvlans()?;
     let has_member = model.networks.values().any(|network| network.spec.has_host_on_parent());
-    if macvlans.is_empty() && model.guests().next().is_none() && !has_member {
+    let has_guests_or_links = model.guests().next().is_some() || !model.routed_links().is_empty();
+    if macvlans.is_empty() && !has_guests_or_links && !has_member {
         return Ok(desired);
     }
     let unbridged = if has_member { netlink.unbridged_macvlans()? } else { Vec::new() };
@@ -129,7 +130,11 @@ fn heddle_members(model: &Model, device: &str) -> Members {
             continue;
         }
         members.has_learned |= model.learns_macs(network);
-        members.endpoints.push(network.gateway_mac);
+        // The host forwards the link's packets for a VIP as it does those for a guest.
+        let has_listed_vips =
+            model.is_listed(network) && model.services_of(network.id).next().is_some();
+        if has_listed_vips { &mut members.guests } else { &mut members.endpoints }
+            .push(network.gateway_mac);
         for endpoint in model.endpoints_of(&network.spec.name) {
             match model.guest(&endpoint.spec.name) {
                 Some(_) => members.guests.push(endpoint.mac),

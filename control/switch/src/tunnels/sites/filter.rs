@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use model::objects::Model;
 use netdev::netlink::nftables::{Action, Chain, ChainKind, Hook, Key, Match, Rule, Set};
 
-use super::prefixes;
+use super::{bypass, prefixes};
 use crate::adjacency::PeerPaths;
 use crate::lasting_table::Contents;
 use crate::lasting_table::boot_script::table_commands;
@@ -38,6 +38,8 @@ pub(super) struct SiteFilter {
     tunnel_ports: Vec<(u8, u16)>,
     /// The peers' underlay addresses that are guarded.
     peer_addresses: Vec<IpNet>,
+    /// Whether a peer has a default route.
+    has_default_route: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -68,7 +70,16 @@ impl SiteFilter {
         let peer_addresses =
             peers.map(IpNet::from).filter(|peer| prefixes::overlap(&guarded, *peer)).collect();
         let shared_link = shared_link(model).map(str::to_owned);
-        Self { guarded, guarded_at_boot, outlets, shared_link, tunnel_ports, peer_addresses }
+        let has_default_route = model.default_routes_of_peers().next().is_some();
+        Self {
+            guarded,
+            guarded_at_boot,
+            outlets,
+            shared_link,
+            tunnel_ports,
+            peer_addresses,
+            has_default_route,
+        }
     }
 
     /// The host's own packets from a tunnel's port, or to that port of a peer. A peer without a
@@ -114,6 +125,17 @@ impl Contents for SiteFilter {
         let local_devices = self.shared_link.iter().cloned().chain([LOOPBACK.to_owned()]);
         rules.extend(local_devices.map(|device| accept_if([Match::Output(device)])));
         rules.extend(self.tunnel_rules(&mut sets));
+        rules.extend(bypass::DATAGRAMS.into_iter().filter(|_| self.has_default_route).map(
+            |ports| {
+                let destination = Match::DestinationPorts(ports.destination..=ports.destination);
+                accept_if([
+                    Match::Protocol(UDP),
+                    Match::SourcePorts(ports.source),
+                    destination,
+                    Match::FromLocal,
+                ])
+            },
+        ));
         // With `br_netfilter`, the frames that a Linux bridge forwards pass this hook too.
         rules.push(
             accept_if([Match::NoInput, Match::OutputKind("bridge")]).unless(Match::FromLocal),

@@ -4,8 +4,8 @@
 //! and a [`filter`] on what leaves the host. Both outlast the process and the link's device, and
 //! `heddle-isolation.service` restores both at boot.
 
+mod bypass;
 mod filter;
-mod liveness;
 mod prefixes;
 mod routes;
 
@@ -16,15 +16,13 @@ use std::time::{Duration, Instant};
 
 use config::{Configuration, Firewall};
 use ipnet::IpNet;
-use model::objects::{Model, Peer};
+use model::objects::Model;
 use netdev::netlink::Netlink;
 
-use super::keepalive::{Keepalives, Schedule};
 use crate::lasting_table::LastingTable;
 use crate::lasting_table::boot_script::store_for_boot;
 use crate::part::Context;
 use filter::SiteFilter;
-use liveness::Liveness;
 pub(super) use routes::{is_routed_into, other_routes};
 
 /// How often the kernel is checked, apart from its events. A replaced route has none.
@@ -39,7 +37,6 @@ pub(super) struct Sites {
     /// `encryption.port`.
     key_exchange_port: u16,
     table: LastingTable<SiteFilter>,
-    liveness: Liveness,
     /// The attached subnets that the filter leaves open at boot. A subnet stays until the host gets
     /// a new one: a shutdown removes the addresses, and the host needs them at the next boot.
     attached_at_boot: BTreeSet<IpNet>,
@@ -60,7 +57,6 @@ impl Sites {
             metric: routes::metric_of(instance),
             key_exchange_port: config.encryption.port,
             table: LastingTable::new(instance, state),
-            liveness: Liveness::default(),
             attached_at_boot: BTreeSet::new(),
             has_plan: false,
             is_in_use: state.join(ROUTES_FILE).exists().then_some(true),
@@ -93,28 +89,6 @@ impl Sites {
         // A host that has never had an underlay has nothing to remove.
         if self.is_in_use.unwrap_or(model.underlay.is_some()) || has_sites(model) {
             self.update(model, context);
-        }
-    }
-
-    /// Moves the subnets that several peers list to the first that is alive. `rounds` of keepalives
-    /// have passed since the last call.
-    pub(super) fn choose_peers(
-        &mut self,
-        rounds: u32,
-        keepalives: &Keepalives,
-        context: &Context<'_>,
-    ) {
-        let model = context.model();
-        let is_down = |peer: &&Peer| {
-            let has_keys = context.paths.outbound_sas(peer.id).is_some();
-            model.peer_avoidance(&peer.spec.name).is_some()
-                || peer.spec.fingerprint.is_some() && !has_keys
-                || keepalives.get(&peer.id).is_some_and(Schedule::is_down)
-        };
-        let old = self.liveness.clone();
-        self.liveness.update(rounds, with_alternatives(model).filter(is_down).map(|peer| peer.id));
-        if self.liveness != old {
-            self.reconcile(true, context);
         }
     }
 
@@ -154,21 +128,9 @@ impl Sites {
         let unreachable = routes::unreachable_prefixes(model, &addresses);
         let commands = routes::boot_commands(&unreachable, self.metric);
         let file_result = store_for_boot(&self.state, ROUTES_FILE, &commands);
-        routes::apply(
-            &mut netlink,
-            (model, context.paths, &self.liveness),
-            &addresses,
-            &unreachable,
-            self.metric,
-        )?;
+        routes::apply(&mut netlink, (model, context.paths), &addresses, &unreachable, self.metric)?;
         Ok(file_result?)
     }
-}
-
-/// The peers that list a subnet of another peer.
-pub(super) fn with_alternatives(model: &Model) -> impl Iterator<Item = &Peer> {
-    let peers = model.routed_links().iter().flat_map(|link| &link.peers);
-    peers.filter(|it| it.has_alternative).map(|it| &*it.peer)
 }
 
 fn has_sites(model: &Model) -> bool {

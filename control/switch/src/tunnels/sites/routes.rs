@@ -3,7 +3,6 @@
 //! Each subnet also has a route of type `unreachable` with the next metric. It outlasts the process
 //! and the link's device, so the subnet's packets never take the default route in clear.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -14,8 +13,8 @@ use model::{LinkPeer, RoutedLink};
 use netdev::netlink::metric_route::MetricRoute;
 use netdev::netlink::{Error, Netlink};
 
+use super::bypass::{self, Bypass};
 use super::filter::shared_link;
-use super::liveness::Liveness;
 use super::prefixes::{self, halves, without};
 use crate::adjacency::PeerPaths;
 
@@ -45,7 +44,7 @@ pub(super) fn boot_commands(unreachable: &BTreeSet<IpNet>, metric: u32) -> Strin
 /// Adds the missing routes, and then removes all others that have this instance's metrics.
 pub(super) fn apply(
     netlink: &mut Netlink,
-    (model, paths, liveness): (&Model, &PeerPaths, &Liveness),
+    (model, paths): (&Model, &PeerPaths),
     addresses: &[IpNet],
     unreachable: &BTreeSet<IpNet>,
     metric: u32,
@@ -62,7 +61,7 @@ pub(super) fn apply(
             continue;
         };
         // A later route replaces an earlier one.
-        let peers = liveness.by_preference(link).into_iter().rev();
+        let peers = paths.by_preference(link).into_iter().rev();
         let mut routes = Vec::from_iter(peers.flat_map(LinkPeer::routes));
         routes.sort_by_key(|(subnet, _)| subnet.prefix_len());
         for (subnet, hop) in routes {
@@ -74,13 +73,14 @@ pub(super) fn apply(
             }
         }
     }
-    for (peer, hop) in tunnel_routes(netlink, model, paths)? {
+    let bypass = Bypass::read(netlink, model)?;
+    for (peer, hop) in bypass.tunnel_hops(model, paths) {
         desired.insert(
             (metric, peer.into()),
             MetricRoute::via(prefix(peer.into()), metric, hop, None),
         );
     }
-    let mut result = Ok(());
+    let mut result = netlink.set_port_routes(metric, &bypass::DATAGRAMS, &bypass.datagram_routes());
     for route in desired.values().rev().filter(|route| !present.contains(route)) {
         let mut added = netlink.set_metric_route(*route);
         // An IPv6 source is refused during duplicate address detection.
@@ -103,34 +103,6 @@ pub(super) fn apply(
 fn parts_of(subnet: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
     let parts = without(subnet, holes);
     if subnet.prefix_len() == 0 && parts == [subnet] { halves(subnet).collect() } else { parts }
-}
-
-/// The addresses of the peers that a link's default route would take from the host's own, each with
-/// the next hop and the device of the host's.
-fn tunnel_routes(
-    netlink: &mut Netlink,
-    model: &Model,
-    paths: &PeerPaths,
-) -> Result<BTreeMap<IpAddr, (IpAddr, u32)>, Error> {
-    let defaults = Vec::from_iter(prefixes::remote(model).filter(|it| it.prefix_len() == 0));
-    if defaults.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    let links = model.routed_links().iter().filter_map(|link| netlink.index_of(link.device()));
-    let own_devices = Vec::from_iter(links.chain(netlink.index_of("lo")));
-    let routes = netlink.main_routes()?.into_iter().filter_map(|(route, gateway)| {
-        let device = route.device.filter(|index| !own_devices.contains(index))?;
-        Some((IpNet::new(route.prefix.0, route.prefix.1).ok()?, gateway, device))
-    });
-    let routes = Vec::from_iter(routes);
-    let next_hop = |peer: IpAddr| {
-        // The kernel lists the routes of one prefix in the order of their metrics.
-        let matches = routes.iter().filter(|(to, ..)| to.contains(&peer) && *to != peer.into());
-        let (to, gateway, device) = matches.min_by_key(|(to, ..)| Reverse(to.prefix_len()))?;
-        defaults.contains(to).then_some((peer, (gateway.unwrap_or(peer), *device)))
-    };
-    let peers = model.peers.values().flat_map(|peer| peer.addresses().chain(paths.address(peer)));
-    Ok(peers.filter(|peer| !peer.is_unspecified()).filter_map(next_hop).collect())
 }
 
 /// This site's subnets that no connected route covers. A peer's summary would take these from the
