@@ -60,8 +60,7 @@ fn hide_secrets(check: &mut Map<String, Value>) {
 /// Whether a message has the error of a swarm's label `heddle.health`, or of a key of `health`.
 fn quotes_check(text: &str) -> bool {
     text.contains("invalid value '") && text.contains("for '--health")
-        || text.contains(": found ")
-            && text.split(' ').any(|word| word.contains("health.") && word.ends_with(':'))
+        || text.contains("` cannot be ") && text.contains("`health.")
 }
 
 fn text(text: &str) -> String {

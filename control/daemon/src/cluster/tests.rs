@@ -144,7 +144,7 @@ fn removing_a_network_removes_its_remote_endpoints() {
     assert_eq!(remote_rows(&node).len(), 2);
     node.add(Kind::Endpoint, memory_endpoint("db", "on-it"));
     let error = node.daemon.remove(Kind::Network, "db").unwrap_err().to_string();
-    assert!(error.contains("(on-it)") && remote_rows(&node).len() == 2, "{error}");
+    assert!(error.contains("(endpoint `on-it`)") && remote_rows(&node).len() == 2, "{error}");
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
     node.daemon.remove(Kind::Network, "db").unwrap();
     assert_eq!(remote_rows(&node), ["`web` on `host-2` 10.9.0.20/24"]);

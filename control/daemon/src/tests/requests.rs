@@ -45,7 +45,7 @@ fn refused_request_changes_neither_model_nor_store() {
 
     let daemon = &mut node.daemon;
     let error = daemon.remove(Kind::Network, "db").unwrap_err();
-    assert!(matches!(&error, Error::InUse { users, .. } if *users == ["x"]), "{error}");
+    assert!(matches!(&error, Error::InUse { users, .. } if *users == ["endpoint `x`"]), "{error}");
     let patch = json!({ "subnets": ["10.2.0.0/24"] });
     let error = daemon.update(Kind::Network, "db", patch).unwrap_err();
     assert!(matches!(&error, Error::Clash { name, .. } if name == "x"), "{error}");
