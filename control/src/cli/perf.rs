@@ -88,8 +88,8 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: vhost-user, packets, tcp, services, published, egress, parent, hosts, encrypted, esp,
-    /// docker, mesh, firewall, pods, apps, changes, vpp, pipeline, generators, loss-free, shaper.
+    /// Tables to measure: vhost-user, packets, tcp, services, published, egress, parent, lan, trunk, overlay,
+    /// hosts, encrypted, esp, docker, mesh, firewall, pods, apps, changes, vpp, pipeline, generators, loss-free, shaper.
     /// Default: all but the last two.
     #[arg(value_parser = parse_table_name)]
     tables: Vec<String>,

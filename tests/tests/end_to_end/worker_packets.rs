@@ -146,7 +146,11 @@ fn check_paths(has_rules: bool) {
             results.push([connections, round_trips]);
             connections <= path.limit * COUNT + SLACK && round_trips <= SLACK
         });
-        assert!(is_within_limits, "{path:?}, for {COUNT} connections and round trips: {results:?}");
+        assert!(
+            is_within_limits,
+            "{path:?}, for {COUNT} connections and round trips: {results:?}\n{}",
+            testbed.on(0).run("show flows")
+        );
     }
 }
 

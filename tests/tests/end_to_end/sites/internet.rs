@@ -247,13 +247,14 @@ impl Internet {
         for &peer in peers {
             let (p, fingerprint) = (peer + 1, &self.sites[peer].fingerprint);
             text += &format!("[[peer]]\nname = \"site-{p}\"\nfingerprint = \"{fingerprint}\"\n");
-            if peer == SERVER {
-                text += &format!(
-                    "address = \"{}\"\n",
-                    SERVER_ADDRESSES[self.sites[site].line.server_address]
-                );
-            } else if self.is_hub(peer) {
-                text += &format!("address = \"10.{p}.0.2\"\n");
+            let address = match SERVER_ADDRESSES[self.sites[site].line.server_address] {
+                address if peer == SERVER => address.to_owned(),
+                // All peers of a host have one IP version.
+                address if ip(address).is_ipv6() => format!("2001:db8:{p}::2"),
+                _ => format!("10.{p}.0.2"),
+            };
+            if self.is_hub(peer) {
+                text += &format!("address = \"{address}\"\n");
             }
             if self.is_routed {
                 text += &format!("link_address = [\"10.99.0.{p}\", \"fd99::{p}\"]\n");

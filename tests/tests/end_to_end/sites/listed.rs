@@ -61,6 +61,11 @@ fn a_listed_vip_on_a_parent_is_reached_without_another_key() {
         send_verified(&stream, &stream, 64 << 10);
     }
     assert!(!status_of(&internet, SERVER).contains("host_member"));
+    let rules = "acl = 'deny any from 192.168.2.0/24 to 192.168.1.100; allow any'\nencrypted";
+    internet.reload(SERVER, &internet.star_config(SERVER).replace("encrypted", rules));
+    let office = &internet.sites[OFFICE];
+    wait_for_server(&office.machine, (ip(vips[1]), 80));
+    assert!(!office.machine.can_connect((ip(vips[0]), 80), Duration::from_millis(300)));
     internet.assert_no_cleartext();
 }
 
