@@ -229,6 +229,14 @@ impl ProbeResults<'_> {
         let daemon_mtu_ok = peer.path_mtu.map(|_| low_mtu.is_none());
         match daemon_mtu_ok.or_else(|| self.echo_results.get(&peer.address).copied()) {
             Some(true) => check.ok(format!("ICMP echo of {mtu} bytes passes")),
+            // A site cannot change its line, such as one with PPPoE.
+            Some(false)
+                if let Some(path) = low_mtu
+                    && peer.is_encrypted
+                    && peer.cluster.is_none() =>
+            {
+                check.warn(format!("the path carries only {path} bytes, to which TCP adapts"), fix)
+            }
             Some(false) => check.fail(format!("ICMP echo of {mtu} bytes is lost"), fix),
             None => check.skip("there is no answer to a tunnel probe or to ICMP echo"),
         }

@@ -77,9 +77,11 @@ impl Liveness {
         self.tunnels[0].silent_rounds()
     }
 
-    /// Whether the peer has been silent for `rounds`, and rare keepalives do not explain that.
+    /// Whether the peer may have left its address. It has been silent for `rounds`, and rare
+    /// keepalives do not explain that; or it answers none, while its own may come from a new address.
     pub fn is_missing_for(&self, rounds: u32) -> bool {
         self.silent_rounds() >= rounds && !self.tunnels[1].is_quiet(rounds)
+            || self.site_fault().is_some()
     }
 
     pub(crate) const fn is_drained(&self) -> bool {

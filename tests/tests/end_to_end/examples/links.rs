@@ -46,6 +46,16 @@ fn two_routed_offices_reach_each_other_through_either_hub() {
         assert_healthy(host, CONFIG);
     }
 
+    let page = read(LINKS_PAGE);
+    let rules = blocks(section(&page, "More offices"), "toml").next().unwrap();
+    apply_diff(
+        server,
+        "host-a",
+        &format!("@@ host-a @@\n-hub       = true\n+hub = true\n+{rules}"),
+    );
+    south.retry("! busybox ping -c 1 -W 1 192.168.1.2");
+    desktop.retry("busybox ping -c 1 -W 1 192.168.2.2");
+
     let tables = server.run(&format!("sed -n '/^\\[\\[peer/,$p' {CONFIG}"));
     let tables = tables.replace("10.99.0.1/", "10.99.0.254/");
     let tables = tables.replace("subnets = [\"192.168.0.0/24\"]", "");
@@ -81,6 +91,17 @@ fn an_office_reaches_a_listed_guest_and_vip_and_replaces_its_key() {
     server.run(&format!("sed -i 's/{previous}/{new}/' {CONFIG} && heddle reload"));
     office.retry("heddle status | grep 'Nothing needs attention'");
     assert_reached("10.0.9.2");
+}
+
+#[test]
+fn a_lan_without_routes_is_reached_through_masquerading() {
+    let testbed = route_two_lans::<4>(None);
+    testbed.hosts[DESKTOP].run("ip route flush via 192.168.1.2");
+    let page = read(LINKS_PAGE);
+    testbed.hosts[1].run(blocks(section(&page, "Route two LANs"), "sh").next().unwrap());
+    serve(testbed.netns(DESKTOP), 80, DESKTOP);
+    let mut stream = wait_for_server(testbed.netns(SERVER), (ip("192.168.1.3"), 80));
+    assert_eq!(read_banner(&mut stream), (DESKTOP, ip("192.168.1.2")));
 }
 
 #[test]

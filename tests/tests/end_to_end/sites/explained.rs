@@ -129,7 +129,7 @@ fn explain_and_status_name_what_keeps_an_office_from_a_container() {
     let unlisted_at_hub = Settings { hub_subnets: vec![2], ..working.clone() };
     let unlisted_at_office = Settings { office_subnets: vec![2], ..working.clone() };
     for (settings, site, remedy) in [
-        (with_rule, hub, "port 80` to the `acl` of the server"),
+        (with_rule, hub, "from 192.168.2.3 port 80` to the `acl` of the server"),
         (unlisted_at_office, office, "add its subnet to `subnets` of the peer"),
         (unlisted_at_hub, hub, "Add the subnet to `subnets` of the port"),
     ] {

@@ -138,7 +138,10 @@ impl<'m> Namer<'m> {
             remedy: None,
         };
         if matches!(relation.verdict, Verdict::Denied | Verdict::WouldDeny) {
-            relation.remedy = Remedy::for_connection(&relation, address, &source.policy, rule);
+            let is_of_site = self.zone_of(address) == Zone::Private
+                && self.model.routed_links().iter().any(|link| link.peer_with(address).is_some());
+            relation.remedy =
+                Remedy::for_connection(&relation, (address, is_of_site), &source.policy, rule);
         }
         relation
     }

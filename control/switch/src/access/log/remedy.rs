@@ -52,7 +52,7 @@ impl Remedy {
     /// `address` is that of the other end, and `decider` the rule that has denied the connection.
     pub(super) fn for_connection(
         relation: &Relation,
-        address: IpAddr,
+        (address, is_of_site): (IpAddr, bool),
         policy: &EffectivePolicy,
         decider: Option<&AccessRule>,
     ) -> Option<Self> {
@@ -72,6 +72,8 @@ impl Remedy {
             !earlier.any(|other| other.covers_text(rule) && other.to == rule.to)
         };
         let subject = other.subjects(own.project.as_deref(), &relation.domains).into_iter().next();
+        // The zone of a linked site's machine would admit every other site too.
+        let subject = subject.filter(|_| !is_of_site || other.kind != PartyKind::Zone);
         let rule = subject.and_then(rule_for).filter(is_new);
         Some(Self::of(&rule.or_else(|| rule_for(address.to_string()))?).within(policy))
     }
@@ -149,7 +151,9 @@ mod tests {
             ..EffectivePolicy::default()
         };
         let relation = &serde_json::from_value(relation).unwrap();
-        Remedy::for_connection(relation, [10, 0, 0, 9].into(), &policy, None).unwrap().to_string()
+        Remedy::for_connection(relation, ([10, 0, 0, 9].into(), false), &policy, None)
+            .unwrap()
+            .to_string()
     }
 
     #[test]
