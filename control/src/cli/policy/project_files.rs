@@ -75,10 +75,11 @@ pub(super) fn default_override() -> PathBuf {
 /// The last of the given files, or else of Compose's own choice, that has a suggestion.
 pub(super) fn find_suggestion(given: &[PathBuf]) -> Option<PathBuf> {
     let files = if given.is_empty() { default_files() } else { given.to_vec() };
-    let has_suggestion = |path: &PathBuf| {
-        path.is_file() && read_override(path).is_ok_and(|file| file.has_suggestion())
-    };
-    files.into_iter().rfind(has_suggestion)
+    files.into_iter().rfind(|path| has_suggestion(path))
+}
+
+pub(super) fn has_suggestion(path: &Path) -> bool {
+    path.is_file() && OverrideFile::read(path).is_ok_and(|file| file.has_suggestion())
 }
 
 /// The files that Compose chooses. Empty if it would search the parent directories.

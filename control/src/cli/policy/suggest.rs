@@ -91,12 +91,16 @@ fn read_project(
     let read = |name| ProjectFiles::read(&options.compose_files, target, name);
     let name = match connections::only_project(endpoints) {
         Ok(name) => name,
-        Err(error) => {
-            let files = (error == SuggestError::NoProject).then(|| read(selected).ok()).flatten();
-            let files = files.filter(|files| files.override_file.has_suggestion());
-            let files = files.ok_or_else(|| Failure::from_error(error))?;
-            return Ok((files.project.name.clone(), Some(files)));
+        Err(error @ SuggestError::NoProject) => {
+            return match read(selected) {
+                Ok(files) if files.override_file.has_suggestion() => {
+                    Ok((files.project.name.clone(), Some(files)))
+                }
+                Err(cause) if target.is_some_and(project_files::has_suggestion) => Err(cause),
+                _ => Err(Failure::from_error(error)),
+            };
         }
+        Err(error) => return Err(Failure::from_error(error)),
     };
     let files = read(Some(name)).and_then(|files| {
         let is_known = |service: &String| {

@@ -121,6 +121,7 @@ fn suggested_rules_follow_the_project_and_stay_short() {
     site.run("docker compose stop && sed -i /peer/d compose.yaml");
     host.kill_and_wait("heddle", "TERM");
     host.start_heddle();
+    assert_contains(&site.error_of("heddle policy suggest --write=own.yaml"), "`cpu_shares`");
     assert_contains(&site.run("heddle policy suggest --write"), "peer: removed");
     assert_contains(&site.run("docker compose config"), "allow tcp to db port 80");
     site.run("docker compose down --remove-orphans");
