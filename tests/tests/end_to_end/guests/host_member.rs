@@ -42,7 +42,7 @@ fn host_port_routes_through_a_firewall_guest_under_its_own_rules() {
     let (firewall, _tagger) = add_firewall(&hosts, &format!("{SUBNET} --reserved router=10.0.9.1"));
     client.run("endpoint create mgmt --kind host --network vms --address 10.0.9.2");
     assert_both_ways(host, &firewall, [address(HOST), address(1)]);
-    assert_contains_all(&client.run("status"), &["\nmgmt  host ", "Nothing needs attention"]);
+    wait_for_status(&client, &["mgmt host vms", "Nothing needs attention"]);
 
     firewall.exec("ip address add 203.0.113.1/32 dev eth0");
     host.wait_for_ping(ip("203.0.113.1"));
