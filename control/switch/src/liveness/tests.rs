@@ -213,7 +213,7 @@ fn a_silent_peer_is_missing_unless_it_answers_its_rare_keepalives() {
     };
     assert_eq!(missing(Schedule::default(), ".rr......", "+"), "x......xx");
     assert_eq!(missing(site(true, 9), "...............", "+--------------"), ".............xx");
-    assert_eq!(missing(site(true, 2), "rrrrrrr", "-------"), "x...xxx");
+    assert_eq!(missing(site(true, 2), "rrrrrrr", "-------"), "....xxx");
 }
 
 #[test]
