@@ -11,9 +11,9 @@ use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::icmp_error::IcmpCause;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use switch::access::log::Remedy;
 use switch::plane::LinkFault;
 
+use super::denial::Advice;
 use super::host_kernel::{KernelVerdict, UNPUBLISHED_PORT};
 use super::offload::FlowOffload;
 use crate::replay::engine::{FrameTrace, egress_ports};
@@ -60,12 +60,12 @@ impl Explanation {
         note: Option<String>,
         kernel: Option<KernelVerdict>,
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
-        remedy_at: impl Fn(Option<PortId>) -> Option<Remedy>,
+        advice_at: impl Fn(Option<PortId>) -> Option<Advice>,
     ) -> Self {
         let FrameTrace { events, drop_reason, reply_events } = trace;
         let counted_drop = drop_reason.map(Dropped::from);
         let mut drops: Vec<Dropped> = without_rejections(events)
-            .filter_map(|event| drop_explanation(event, &remedy_at))
+            .filter_map(|event| drop_explanation(event, &advice_at))
             .chain(counted_drop)
             .collect();
         let mut seen_reasons = HashSet::new();
@@ -190,18 +190,18 @@ fn without_rejections(events: &[TraceEvent]) -> impl Iterator<Item = &TraceEvent
     })
 }
 
-/// `remedy_at` takes the receiver's port, or `None` for the sender.
+/// `advice_at` takes the receiver's port, or `None` for the sender.
 fn drop_explanation(
     event: &TraceEvent,
-    remedy_at: impl Fn(Option<PortId>) -> Option<Remedy>,
+    advice_at: impl Fn(Option<PortId>) -> Option<Advice>,
 ) -> Option<Dropped> {
     let new_drop = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
         TraceEvent::Decided(Verdict::Drop(drops::DENIED)) => {
-            Some(Dropped::denied("to", "client", remedy_at(None)))
+            Some(Dropped::denied("to", ["client", "server"], advice_at(None)))
         }
         TraceEvent::Refused(egress, Verdict::Drop(drops::DENIED) | Verdict::Handoff(_)) => {
-            Some(Dropped::denied("from", "server", remedy_at(Some(egress.port))))
+            Some(Dropped::denied("from", ["server", "client"], advice_at(Some(egress.port))))
         }
         TraceEvent::Decided(Verdict::Drop(reason))
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
@@ -230,11 +230,16 @@ fn drop_explanation(
 }
 
 impl Dropped {
-    fn denied(direction: &str, end: &str, remedy: Option<Remedy>) -> Self {
-        let rule = remedy.map_or(format!("an `allow … {direction}` rule"), |it| it.to_string());
+    fn denied(direction: &str, [end, other_end]: [&str; 2], advice: Option<Advice>) -> Self {
+        let label_rule = advice.as_ref().and_then(|it| it.label_rule.as_ref());
+        let alternative = label_rule
+            .map(|rule| format!(" Or give the {other_end} the label that `{rule}` needs."))
+            .unwrap_or_default();
+        let rule =
+            advice.map_or(format!("an `allow … {direction}` rule"), |it| it.remedy.to_string());
         let remedy = format!(
             "Add {rule} to the `acl` of the {end}, ahead of any rule that denies the flow: \
-             `heddle show rules` lists them."
+             `heddle show rules` lists them.{alternative}"
         );
         Self { remedy, ..drops::DENIED.into() }
     }

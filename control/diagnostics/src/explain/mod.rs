@@ -253,7 +253,7 @@ impl Simulator {
             note,
             step.or(kernel),
             offload,
-            |receiver| self.remedy(&request.packet, &input, &trace.events, receiver),
+            |receiver| self.advice(&request.packet, &input, &trace.events, receiver),
         );
         let is_flow = matches!(request.packet, Packet::Flow(_));
         if is_flow && trace.drop_reason == Some(drops::NOT_TUNNELED) {
