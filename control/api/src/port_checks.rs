@@ -1,5 +1,5 @@
 //! The checks of ports that `heddle status` and `heddle doctor` share: ports that wait, lack a link
-//! or drop nearly everything, and offload that could not start.
+//! or drop nearly everything, tunnels that fail, and offload that could not start.
 
 use config::ParentKind;
 use config::PortDevice::Existing;
@@ -18,7 +18,16 @@ use switch::plane::{Device, Port, PortOwner, Unoffloaded};
 use crate::show;
 
 pub(crate) fn all(switch: &Switch) -> impl Iterator<Item = Check> {
-    endpoints(switch).chain(drops(switch)).chain(offload(switch))
+    endpoints(switch).chain(drops(switch)).chain(offload(switch)).chain(site_tunnels(switch))
+}
+
+/// The tunnels to other sites whose keepalives get no reply.
+pub(crate) fn site_tunnels(switch: &Switch) -> impl Iterator<Item = Check> {
+    switch.inventory.objects().peers.values().filter_map(|peer| {
+        let fault = switch.peer_paths().liveness(peer.id).site_fault()?;
+        let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
+        Some(Check::new("tunnel", &peer.spec.name).fail(fault.to_string(), fix))
+    })
 }
 
 /// The endpoints whose devices do not work. Those in the host's namespace that heddle has not

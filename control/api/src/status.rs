@@ -205,12 +205,8 @@ impl Status {
         }
         for peer in daemon.switch().inventory.objects().peers.values() {
             self.problems.extend(address_problem(daemon, peer));
-            if let Some(fault) = daemon.switch().peer_paths().liveness(peer.id).site_fault() {
-                let fix = "check that heddle runs there, and allow ESP (UDP port 4500) in both directions";
-                self.problems
-                    .push(Check::new("tunnel", &peer.spec.name).fail(fault.to_string(), fix));
-            }
         }
+        self.problems.extend(port_checks::site_tunnels(daemon.switch()));
         for problem in daemon.switch().problems() {
             let check = Check::new(problem.kind, problem.name);
             self.problems.push(check.fail(problem.problem, problem.fix));

@@ -144,6 +144,7 @@ fn status_reports_a_tunnel_behind_nat_that_works_one_way() {
     testbed.host(OFFICE).drop_packets("input", "udp dport 4500");
     wait_for_problem(&testbed, SERVER, "one way only");
     wait_for_problem(&testbed, OFFICE, "nothing arrives");
+    testbed.on(OFFICE).wait_for_text("doctor", "nothing arrives");
     testbed.host(OFFICE).stop_dropping();
     wait_until_healthy(&testbed);
     testbed.wait_for_ping([SERVER, OFFICE]);
