@@ -19,7 +19,7 @@ fn the_company_is_built_changed_and_restored() {
     testbed.hosts[..3].iter().for_each(|host| _ = host.run(FAKE_SYSTEMD));
     concurrently(&testbed.hosts[..2], start_docker);
     run("A cluster with a network", &[8]);
-    run("Containers behind a VIP", &[5]);
+    run("Containers behind one address", &[5]);
     run("Guests", &[3]);
     let files = start_guest(&testbed, "files", 0, FILES);
     let _db = start_guest(&testbed, "db", 1, DB);
@@ -34,17 +34,23 @@ fn the_company_is_built_changed_and_restored() {
             let id = host.run(&format!("docker exec {container} hostname"));
             office.retry(&format!("{page} | grep -x '{id} 192.0.2.13'"));
         }
-        run("Check it", &[3]);
+        run("Check it", &[5]);
     };
     check();
-    assert_contains(&host_b.run("heddle explain tcp web-b db:5432"), "forwarded to db");
+    host_b.run("docker run -d --name unlabelled --network shop nginx");
+    host_b.retry(
+        "(heddle explain tcp unlabelled db:5432 || true) | grep 'give the client the label.*app=web'",
+    );
+    host_b.run("docker rm -f unlabelled");
     host_b.error_of("curl -s -m 0.3 10.71.0.200:5432");
 
     run("Preview a change", &[3, 4]);
     assert_contains(&host_a.run("ip route show 192.168.2.0/24"), "via 10.99.0.2");
-    run("Drain a host", &[4]);
+    run("Drain a host", &[3, 1]);
     run("Replace a key", &[3]);
-    run("Back up", &[3]);
+    run("Back up", &[4]);
+    // The page says to repeat the backup.
+    run("Back up", &[4]);
 
     drop(files);
     lose_disk(host_a);
