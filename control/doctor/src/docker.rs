@@ -101,7 +101,6 @@ pub(crate) async fn check(node: &Node, health: &Health, setup: &PluginSetup) -> 
         }
     };
     checks.extend(node.swarm_setup.then(|| check_managed_plugin(&plugins, setup)));
-    checks.extend(crate::traefik::check(&docker_api).await);
     if swarm.local_node_state == "active" {
         checks.push(check_local_enrolment(node, health));
         if swarm.control_available && !health.members.is_empty() {

@@ -8,7 +8,7 @@ use rustix::fs::statvfs;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Check, docker, membership};
+use crate::{Check, docker, membership, traefik};
 
 /// The free space below which the check fails, because the state store cannot grow. Below
 /// `LOW_THRESHOLD_MIB` it only warns.
@@ -57,7 +57,13 @@ impl Node {
         let mut checks = vec![check_disk(&self.state)];
         if let Some(health) = &self.cluster {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            checks.extend(runtime.block_on(docker::check(self, health, plugin)));
+            let (of_engine, of_containers) = runtime.block_on(async {
+                tokio::join!(
+                    docker::check(self, health, plugin),
+                    traefik::check(self.swarm.as_deref())
+                )
+            });
+            checks.extend(of_engine.into_iter().chain(of_containers));
             checks.extend(membership::check(health));
         }
         Ok(checks)

@@ -3,6 +3,7 @@
 //! that is only in networks of a plugin.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use client::AsyncClient;
 use serde::Deserialize;
@@ -37,20 +38,21 @@ struct Network {
     driver: String,
 }
 
-pub(crate) async fn check(engine: &AsyncClient) -> Vec<Check> {
+/// Finds nothing if the engine does not answer, which the engine's own check reports.
+pub(crate) async fn check(socket: Option<&Path>) -> Vec<Check> {
     let warnings = async {
-        let mut containers: Vec<Container> = get_json(engine, "/containers/json").await?;
+        let engine = AsyncClient::at(socket?);
+        let mut containers: Vec<Container> = get_json(&engine, "/containers/json").await.ok()?;
         containers.retain(Container::lacks_port);
         if containers.is_empty() {
-            return Ok(Vec::new());
+            return None;
         }
-        let mut networks: Vec<Network> = get_json(engine, "/networks").await?;
+        let mut networks: Vec<Network> = get_json(&engine, "/networks").await.ok()?;
         networks.retain(|network| network.driver.contains("heddle"));
         containers.retain(|container| networks.iter().any(|network| container.is_in(network)));
-        Ok(containers.iter().map(Container::warning).collect())
+        Some(containers.iter().map(Container::warning).collect())
     };
-    let skip = |reason: String| vec![Check::new("traefik", "containers").skip(reason)];
-    warnings.await.unwrap_or_else(skip)
+    warnings.await.unwrap_or_default()
 }
 
 impl Container {
