@@ -33,6 +33,15 @@ pub fn connect(client: &impl Namespace, server: (impl Display, u16)) -> io::Resu
     client.connect_tcp((server.0.to_string().parse::<IpAddr>().unwrap(), server.1), TIMEOUT)
 }
 
+/// The server's first line on a new connection. `None` if that is refused, or reset before the
+/// line, as when its backend has just gone down.
+pub fn try_greeting(client: &impl Namespace, server: (impl Display, u16)) -> Option<Greeting> {
+    let mut stream = connect(client, server).ok()?;
+    let is_reset =
+        stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionReset);
+    (!is_reset).then(|| read_banner(&mut stream))
+}
+
 /// Repeats [`connect`] until it succeeds.
 #[track_caller]
 pub fn wait_for_server(client: &impl Namespace, (ip, port): (impl Display, u16)) -> TcpStream {

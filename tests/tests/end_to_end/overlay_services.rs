@@ -28,8 +28,7 @@ fn service(testbed: &Testbed<Overlay>, name: &str, keys: &str) -> String {
 fn wait_for_backends(testbed: &Testbed<Overlay>, port: u16, backends: &[usize]) {
     let expected = BTreeSet::from_iter(backends.iter().copied().map(Some));
     wait_for_eq(&format!("the backends at port {port}"), &expected, || {
-        let backend =
-            || Some(read_banner(&mut connect(testbed.container(CLIENT), (VIP, port)).ok()?).0);
+        let backend = || Some(try_greeting(testbed.container(CLIENT), (VIP, port))?.0);
         (0..8).map(|_| backend()).collect()
     });
 }

@@ -118,7 +118,7 @@ fn masquerading(name: &str, keys: &str) -> String {
 
 /// The servers that get 24 new connections to a port of the IPv4 VIP; `None` for a refusal.
 fn servers_at(client: &Container, port: u16) -> Vec<Option<usize>> {
-    let server = |_| Some(read_banner(&mut connect(client, (vips()[0], port)).ok()?).0);
+    let server = |_| Some(try_greeting(client, (vips()[0], port))?.0);
     Vec::from_iter(BTreeSet::from_iter((0..24).map(server)))
 }
 

@@ -75,7 +75,7 @@ fn floods_reach_two_peers_to_which_a_nat_has_given_one_port() {
 #[test]
 fn the_rules_of_the_guide_keep_dhcp_in_its_lan() {
     let page = include_str!("../../../../docs/guide/links.md");
-    let rules = page.lines().find(|line| line.starts_with("acl = ")).unwrap();
+    let rules = page.lines().find(|line| line.starts_with("acl = [\"deny udp")).unwrap();
     let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], false);
     internet.start_star();
     internet.reload(1, &internet.star_config(1).replace("vni =", &format!("{rules}\nvni =")));
