@@ -123,9 +123,10 @@ fn compare_writes_a_report_with_all_available_baselines() {
     }
     assert!(subjects_in("to the LAN").contains(&HEDDLE), "{report}");
     for table in ["between two LAN ports", "on a trunk"] {
-        assert_eq!(subjects_in(table), ["Linux bridge", HEDDLE], "{report}");
+        assert_eq!(subjects_in(table), ["Linux bridge", HEDDLE, "heddle, offload off"], "{report}");
     }
-    assert_eq!(subjects_in("LAN ports of two hosts"), [HEDDLE, "kernel VXLAN"], "{report}");
+    let overlay_subjects = [HEDDLE, "heddle, offload off", "kernel VXLAN"];
+    assert_eq!(subjects_in("LAN ports of two hosts"), overlay_subjects, "{report}");
     assert!(subjects_in("virtual IP").contains(&"nftables DNAT"), "{report}");
     let dnat_subjects =
         ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports", "heddle, source route"];

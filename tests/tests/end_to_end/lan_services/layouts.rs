@@ -21,7 +21,7 @@ fn services_share_a_vip_each_with_its_own_backends_and_ports() {
     wait_for_servers(&lan.near, 443, &[1]);
     let mut stream = open(&lan.near, (vips()[0], 80));
     balancer.client.run("service rm https");
-    assert_eq!(servers_at(&lan.near, 443), [None]);
+    assert!((0..24).all(|_| connect(&lan.near, (vips()[0], 443)).is_err()));
     lan.near.exec("ip neighbour flush dev eth0");
     round_trip(&mut stream);
 }
