@@ -27,9 +27,10 @@ impl Default for AbortedBackends {
 }
 
 impl AbortedBackends {
-    /// Records the backend of an aborted entry, and ignores other entries.
+    /// Records the backend of an aborted DNAT entry, and ignores other entries. The `backend` of an
+    /// SNAT entry is a client, which would lose its service flows.
     pub(super) fn record(&self, connection: &Connection, state: State) {
-        if state.is_aborted() {
+        if state.is_aborted() && Kind::of_tag(state.tag()) == Kind::Dnat {
             let expiry = state.expiry().after(LINGER);
             self.expiry_slot(connection.backend.address).fetch_max(expiry.0, Ordering::Relaxed);
         }

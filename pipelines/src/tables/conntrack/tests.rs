@@ -71,6 +71,19 @@ fn insert_unchanged(table: &Table, connection: Connection, now: Tick) {
     assert_eq!(insert_new(table, connection, now), connection);
 }
 
+#[test]
+fn only_a_dnat_entry_makes_its_backend_an_aborted_one() {
+    let (to_backend, of_client) = (sample_conn(), connection(socket(6, 1000), 1, 3));
+    let (original, copy) = (table_with(to_backend), table(64));
+    assert!(matches!(original.insert_below_ephemeral(&of_client, Tick(0)), Inserted::New(_)));
+    original.abort(Tick(1), |_| false);
+    copy.copy_slots(&original, Tick(2));
+    for table in [original, copy] {
+        let is_aborted = |it: Connection| table.has_aborted(it.backend.address, Tick(2));
+        assert_eq!([to_backend, of_client].map(is_aborted), [true, false]);
+    }
+}
+
 /// The packets after a SYN that establish a connection.
 const HANDSHAKE: &[Event] = &[ServerData, ClientData];
 
