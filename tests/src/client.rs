@@ -6,12 +6,13 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use api::show::{drops, ports};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{TIMEOUT, echo, heddle, result_of, stdout_of, wait_until};
+use crate::{CONVERGENCE_TIMEOUT, TIMEOUT, echo, heddle, result_of, stdout_of, wait_until};
 
 /// The arguments of a command: a list, or one string that is split at white space.
 pub trait Args {
@@ -53,12 +54,19 @@ impl Args for Vec<&str> {
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
+    timeout: Duration,
 }
 
 impl Client {
     /// A client of the heddle whose API listens at `socket`.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into() }
+        Self { socket: socket.into(), timeout: TIMEOUT }
+    }
+
+    /// The packets that the workers have handled. The first service flow pauses the API while the
+    /// kernel verifies the tc programs, which takes long on a busy machine.
+    pub fn handled_packets(&self) -> u64 {
+        Self { timeout: CONVERGENCE_TIMEOUT, ..self.clone() }.column_sum("workers", "packets")
     }
 
     /// The path of the API socket.
@@ -212,7 +220,7 @@ impl Client {
     /// Sends one request on a new connection. The body may be invalid.
     pub fn request(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
         let socket = UnixStream::connect(&self.socket).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(self.timeout)).unwrap();
         http(socket, method, path, body).map(|body| serde_json::from_str(&body).unwrap_or_default())
     }
 }

@@ -63,7 +63,7 @@ fn new_connections_to_remote_backends_are_offloaded_on_both_hosts() {
             listener.incoming().flatten().for_each(|mut client| _ = client.write_all(&[member]))
         });
     }
-    let read_packets = || [0, 1].map(|host| testbed.on(host).column_sum("workers", "packets"));
+    let read_packets = || [0, 1].map(|host| testbed.on(host).handled_packets());
     for vip in VIPS {
         let server = SocketAddr::new(vip.parse().unwrap(), 80);
         let backend = |_| {
@@ -171,10 +171,10 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     let (host, timeout) = (testbed.host(0), Duration::from_millis(150));
     let wait_until_offloaded = || {
         wait_until("the datagrams are offloaded", || {
-            let old_packets = testbed.on(0).column_sum("workers", "packets");
+            let old_packets = testbed.on(0).handled_packets();
             let counts = datagrams.firewall_counts(&testbed);
             assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
-            testbed.on(0).column_sum("workers", "packets") - old_packets < EXCHANGES / 4
+            testbed.on(0).handled_packets() - old_packets < EXCHANGES / 4
         });
     };
     for (from, hook) in [(0, "output"), (1, "input")] {

@@ -172,7 +172,7 @@ fn start_service_flows(testbed: &Testbed<Overlay>, client: &Container, server: S
 }
 
 fn worker_packets(testbed: &Testbed<Overlay>) -> u64 {
-    (0..2).map(|host| testbed.on(host).column_sum("workers", "packets")).sum()
+    (0..2).map(|host| testbed.on(host).handled_packets()).sum()
 }
 
 /// The paths of the manual's table, over both IP versions.

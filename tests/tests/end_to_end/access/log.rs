@@ -58,9 +58,9 @@ fn an_observation_counts_the_bytes_of_offloaded_connections() {
 
     drop(observer);
     wait_until("new connections bypass the workers again", || {
-        let old_packets = testbed.column_sum("workers", "packets");
+        let old_packets = testbed.handled_packets();
         open(testbed.container("a"), server);
-        testbed.column_sum("workers", "packets") == old_packets
+        testbed.handled_packets() == old_packets
     });
 }
 

@@ -20,9 +20,9 @@ pub(crate) fn start_service_flows(client: &Client, connect: impl Fn()) {
 /// Like [`start_service_flows`], if the tc programs have the conntrack table already.
 pub(crate) fn wait_for_service_flow(client: &Client, connect: impl Fn()) {
     wait_within("the kernel opens connections", CONVERGENCE_TIMEOUT, || {
-        let old_packets = client.column_sum("workers", "packets");
+        let old_packets = client.handled_packets();
         (0..20).for_each(|_| connect());
-        client.column_sum("workers", "packets") - old_packets < 10
+        client.handled_packets() - old_packets < 10
     });
 }
 

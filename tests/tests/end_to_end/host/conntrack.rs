@@ -176,9 +176,9 @@ fn connections_tracked_by_the_tc_program_keep_their_backend_through_an_upgrade_a
         open_connections.extend(open(8, true));
         open(4096, false);
         wait_until("new connections need no worker", || {
-            let before = setup.testbed.column_sum("workers", "packets");
+            let before = setup.testbed.handled_packets();
             open(200, false);
-            setup.testbed.column_sum("workers", "packets") - before < 20
+            setup.testbed.handled_packets() - before < 20
         });
         open_connections.extend(open(16, true));
         open_connections.iter_mut().for_each(assert_same_backend);

@@ -60,9 +60,9 @@ fn workers_see_only_the_syn_of_a_connection_that_the_kernel_translates() {
     serve(testbed.container("b"), 67, 0);
     let connect = || open(testbed.container("a"), (service, 67));
     let mut streams = vec![connect()];
-    let old_packets = testbed.column_sum("workers", "packets");
+    let old_packets = testbed.handled_packets();
     streams.extend((0..CONNECTIONS).map(|_| connect()));
-    let packets = testbed.column_sum("workers", "packets") - old_packets;
+    let packets = testbed.handled_packets() - old_packets;
     assert!(packets < CONNECTIONS * 3 / 2, "{packets} packets");
 }
 

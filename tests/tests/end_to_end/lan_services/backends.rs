@@ -70,13 +70,13 @@ fn assert_kernel_opens_connections(attachment: Attachment, mode: Mode) {
     for vip in vips() {
         for (client, source) in [(&lan.near, near), (&lan.far, far)] {
             wait_until(&format!("{} needs no worker for {vip}", client.name()), || {
-                let before = balancer.client.column_sum("workers", "packets");
+                let before = balancer.client.handled_packets();
                 let exchange =
                     |_| [tcp_banner(client, (vip, TCP_PORT)), udp_banner(client, (vip, UDP_PORT))];
                 let seen = BTreeSet::from_iter((0..EXCHANGES).flat_map(exchange));
                 assert_eq!(seen, greetings(&[0, 1], source, vip));
                 // A worker opens a connection whose SNAT port is taken.
-                balancer.client.column_sum("workers", "packets") - before < EXCHANGES
+                balancer.client.handled_packets() - before < EXCHANGES
             });
             streams.push(open(client, (vip, TCP_PORT)));
         }
