@@ -70,6 +70,31 @@ fn a_listed_vip_on_a_parent_is_reached_without_another_key() {
 }
 
 #[test]
+fn a_listed_floating_address_is_reached_with_the_clients_address() {
+    let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
+    let backend = internet.add_namespace("backend");
+    serve(&backend, 80, 9);
+    internet.start_star();
+    let (hub, floating @ [v4, v6]) =
+        (&internet.sites[SERVER].client, ["192.168.1.50", "fd00:1::50"]);
+    hub.run("cluster init");
+    hub.run(&format!("cluster settings --floating {v4} {v6}"));
+    hub.run("network create app --driver overlay --subnet 10.72.0.0/24 --subnet fd72::/64");
+    hub.run(&format!("endpoint create b --network app --netns {}", backend.netns_name()));
+    hub.run(&format!(
+        "service create shop --network app --backend b --floating {v4},{v6} --port 443:80"
+    ));
+    let client = &internet.sites[OFFICE].machine;
+    for (server, source) in floating.map(ip).into_iter().zip(internet.addresses(OFFICE)) {
+        wait_within("the floating address answers", CONVERGENCE_TIMEOUT, || {
+            client.can_connect((server, 443), Duration::from_millis(500))
+        });
+        assert_eq!(read_banner(&mut wait_for_server(client, (server, 443))), (9, source));
+    }
+    internet.assert_no_cleartext();
+}
+
+#[test]
 fn a_summary_leaves_the_rest_of_a_subnet_in_which_the_host_has_an_address() {
     let mut internet = Internet::build(&[Line::PUBLIC, Line::NAT], true);
     let file = internet.star_config(OFFICE).replace("192.168.2.0/24", "192.168.2.0/23");
