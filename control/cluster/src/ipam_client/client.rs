@@ -74,9 +74,14 @@ impl Queue {
         }
     }
 
-    fn try_next(&mut self) -> Option<Operation> {
-        let oldest = self.backlog.pop_front().map(|(_, operation)| operation);
-        oldest.or_else(|| self.receiver.try_recv().ok())
+    /// The next operation that is already queued, unless it is a `Review`.
+    fn next_for_batch(&mut self) -> Option<Operation> {
+        if self.backlog.is_empty() {
+            let operation = self.receiver.try_recv().ok()?;
+            self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, operation));
+        }
+        let next = self.backlog.pop_front_if(|(_, (op, _))| *op != AllocRequest::Review);
+        next.map(|(_, operation)| operation)
     }
 
     /// Runs while a request is in flight: moves new operations to the backlog, and fails each one
@@ -130,8 +135,12 @@ impl<T: AllocTransport> AllocClient<T> {
             // A `Review` request fetches this host's grants. It is sent alone, because in a batch
             // its result could bring back a block that the same batch releases.
             let must_be_sent_alone = operation.0 == AllocRequest::Review;
+            if must_be_sent_alone {
+                // Managers that have lost the grants may have lost the networks too.
+                reported_networks = None;
+            }
             self.enqueue(&mut sequencer, operation);
-            while !must_be_sent_alone && let Some(operation) = self.queue.try_next() {
+            while !must_be_sent_alone && let Some(operation) = self.queue.next_for_batch() {
                 self.enqueue(&mut sequencer, operation);
             }
             self.send_pending(&mut sequencer).await;
@@ -279,6 +288,22 @@ mod tests {
             };
             Ok(try_each_manager(&managers, attempt).await?.0)
         }
+    }
+
+    #[test]
+    fn a_batch_ends_before_a_review() {
+        let (ops, receiver) = unbounded_channel();
+        let mut queue = Queue { receiver, backlog: VecDeque::new() };
+        let port = publish(None, "web", "web");
+        for op in [port.clone(), AllocRequest::Review, port.clone()] {
+            ops.send((op, discarding_sender())).unwrap();
+        }
+        run_paused(async {
+            assert_eq!(queue.next_for_batch().unwrap().0, port);
+            assert!(queue.next_for_batch().is_none());
+            assert_eq!(queue.next().await.unwrap().0, AllocRequest::Review);
+            assert_eq!(queue.next_for_batch().unwrap().0, port);
+        });
     }
 
     #[test]

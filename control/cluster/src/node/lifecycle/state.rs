@@ -87,6 +87,13 @@ impl NodeState {
         let host = credentials.admission.host;
         let trust = member_rpc.trust.clone();
         let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
+        let (alloc_requests, requests) = unbounded_channel();
+        let client = AllocClient::new(
+            session.managers.clone(),
+            Rc::clone(&grants),
+            Rc::clone(&local_records),
+            requests,
+        );
         let mut status = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
         status.unreachable = resources.unreachable.clone();
         let handler = Rc::new(RpcHandler::new(member_rpc.clone(), Rc::clone(&replica), status));
@@ -99,17 +106,16 @@ impl NodeState {
             member_rpc,
             event_sender,
             session,
-            alloc_requests: unbounded_channel().0,
+            alloc_requests,
             sync_tasks,
             liveness: BTreeMap::new(),
             replica,
             _nat_check: spawn_owned(Rc::clone(&handler).check_own_nat(host)),
             handler,
             view_polling: JoinSet::new(),
-            alloc_client: JoinSet::new(),
+            alloc_client: spawn_owned(client.run(host)),
             announced_manager: None,
         };
-        node.start_alloc_client();
         node.apply_view(view)?;
         node.restart_view_polling();
         Ok(node)
@@ -219,9 +225,8 @@ impl NodeState {
     }
 
     /// Fetches this host's grants again and reports its networks, because a cluster recovery may
-    /// have lost both.
+    /// have lost both. The allocation client goes on, since a command may be waiting for it.
     pub(super) fn resync_grants(&mut self) {
-        self.start_alloc_client();
         let alloc_requests = self.alloc_requests.clone();
         let events = self.event_sender.clone();
         self.alloc_client.spawn_local(async move {
@@ -249,14 +254,6 @@ impl NodeState {
     pub(super) fn store_credentials(&self) -> Result<(), Error> {
         let directory = &self.resources.directory;
         self.credentials.store(directory).map_err(|error| Error::System(directory.clone(), error))
-    }
-
-    fn start_alloc_client(&mut self) {
-        let NodeResources { grants, local_records: records, .. } = self.resources.clone();
-        let (sender, requests) = unbounded_channel();
-        let client = AllocClient::new(self.session.managers.clone(), grants, records, requests);
-        self.alloc_requests = sender;
-        self.alloc_client = spawn_owned(client.run(self.host_id()));
     }
 
     fn hosts_with_liveness(&self, state: Liveness) -> impl Iterator<Item = &HostId> {
