@@ -49,7 +49,7 @@ impl Flaw {
     /// networks in its own order, and so could join the wrong ones.
     pub fn missing_vni(network: &str, peer: &str) -> Self {
         Self {
-            found: format!("no `vni` in network `{network}`, which has the static peer `{peer}`"),
+            found: format!("the static peer `{peer}` in network `{network}` without a `vni`"),
             expected: "a `vni`, since each host would otherwise choose its own",
             advice: format!(
                 "set the same `vni` on every host; `heddle network inspect {network}` shows the \
