@@ -24,7 +24,7 @@ const DOCKER_NETWORK: &str = "0123456789abcdef";
 const CREATE_OBJECTS: &str = "\
 network create first --driver overlay --subnet 10.65.0.0/24
 network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
-network create plain --driver overlay --subnet 10.67.0.0/24 --unknown-neighbor drop
+network create plain --driver overlay --subnet 10.67.0.0/24 --vni 5067 --unknown-neighbor drop
 network create local --driver bridge --subnet 10.68.0.0/24 --subnet fd00:68::/64 \
     --reserved printer=10.68.0.9 --ageing 60s --mac-limit 67 --mtu 1400
 network create tagged --driver vlan --parent eth1 --vlan 10 --subnet 10.69.0.0/24 --isolated
