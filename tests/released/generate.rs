@@ -9,6 +9,7 @@ mod hosts;
 #[path = "../tests/end_to_end/released/interface.rs"]
 mod interface;
 mod machines;
+#[expect(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/end_to_end/released/release.rs"]
 mod release;
 
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use hosts::{Host, HostPair, SECOND_ADDRESS};
 use interface::Names;
-use release::Release;
+use release::{Release, fixtures_named};
 use serde_json::Value;
 use tests::{stdout_of, write_script};
 
@@ -46,9 +47,7 @@ fn main() {
     std::env::set_current_dir(release.fixture(".")).unwrap();
     let faketime_script = faketime_wrapper(&binary);
 
-    if release.fixture("machines.txt").exists() {
-        machines::write_archives(&binary);
-    }
+    machines::write_archives(&binary);
     write_names("commands.txt", &interface::cli_names(&binary));
     write_schemas(&release, &binary);
     write_standalone(&release, &faketime_script);
@@ -95,9 +94,7 @@ fn write_schemas(release: &Release, binary: &Path) {
 /// other.
 fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
     release.check_configuration(binary);
-    let files =
-        fs::read_dir("..").unwrap().map(|entry| entry.unwrap().path().join("every-key.toml"));
-    let configs = files.filter_map(|file| fs::read_to_string(file).ok());
+    let configs = fixtures_named("every-key.toml").map(|file| fs::read_to_string(file).unwrap());
     let used_keys: Names = configs
         .flat_map(|text| interface::key_paths(&toml::from_str(&text).unwrap(), ""))
         .collect();

@@ -6,6 +6,8 @@ use tests::prelude::*;
 use super::write_archive;
 
 const ARCHIVED_HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
+/// The release's files that the script finds in `/etc`, by the number of the host.
+const CONFIGURATIONS: [(usize, &str); 2] = [(0, "machine.toml"), (2, "site.toml")];
 /// The daemon is stopped first, so that the files are those of one moment, as after a power failure.
 const COPY_FILES: &str = "kill -STOP $(cat /run/heddle.pid) && mkdir /var/lib/recorded && cd / &&
     cp -a --parents $(ls -d etc/heddle var/lib/heddle usr/local/lib/heddle 2> /dev/null) var/lib/recorded";
@@ -13,7 +15,9 @@ const COPY_FILES: &str = "kill -STOP $(cat /run/heddle.pid) && mkdir /var/lib/re
 pub(crate) fn write_archives(binary: &Path) {
     assert_eq!(heddle().canonicalize().unwrap(), binary, "set HEDDLE to the released binary");
     let testbed = Testbed::<Lan<4>>::lan();
-    fs::copy("machine.toml", testbed.disk(0).join("etc/machine.toml")).unwrap();
+    for (host, file) in CONFIGURATIONS {
+        fs::copy(file, testbed.disk(host).join("etc").join(file)).unwrap();
+    }
     let archived_hosts = &testbed.hosts[..ARCHIVED_HOSTS.len()];
     archived_hosts.iter().for_each(Machine::start_docker);
     let script = fs::read_to_string("machines.txt").unwrap();

@@ -92,9 +92,14 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     let mut host_streams = pair.connect_through_hosts();
     for upgraded_host in order {
         let old_objects = hosts[0].fetch_objects().unwrap();
-        // No port is reopened. The file has no `defaults`, so the upgrade names the wider one.
+        // No port is reopened. The file has no `defaults`, which in 0.6.0 selected narrower ones.
         let notes = hosts[upgraded_host].upgrade(&heddle());
-        std::assert_matches!(&notes[..], [note] if note.contains("`cluster_dns = false`"));
+        match release.is_0_6() {
+            true => {
+                std::assert_matches!(&notes[..], [note] if note.contains("`cluster_dns = false`"))
+            }
+            false => assert_eq!(notes, [""; 0]),
+        }
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         host_streams.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);

@@ -3,7 +3,7 @@
 
 /// For each release, declares a module `rRELEASE` with one test per listed function, which is
 /// called with that [`Release`]. The prefix `since_0_6:` selects the releases that can
-/// hand over to this version, and run beside it.
+/// hand over to this version, and run beside it, and `last:` the newest.
 macro_rules! test_each_release {
     (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
         mod $release {
@@ -16,8 +16,12 @@ macro_rules! test_each_release {
             )+
         }
     };
+    (last: $($tests:tt)+) => {
+        test_each_release!(@ rc7ca9f23 $($tests)+);
+    };
     (since_0_6: $($tests:tt)+) => {
         test_each_release!(@ rfcd09af1 $($tests)+);
+        test_each_release!(last: $($tests)+);
     };
     ($($tests:tt)+) => {
         test_each_release!(@ r147231e $($tests)+);
@@ -46,7 +50,7 @@ use interface::Names;
 use release::Release;
 
 test_each_release! {
-    since_0_6:
+    last:
     every_command_and_flag_is_offered,
     every_configuration_key_is_in_the_schema,
     every_api_route_field_and_value_is_in_the_schema,

@@ -6,6 +6,12 @@ use tests::prelude::*;
 const FIXTURE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
 const BINARY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");
 
+/// The file or folder with this name in each release that has one.
+pub(crate) fn fixtures_named(name: &str) -> impl Iterator<Item = PathBuf> {
+    let folders = fs::read_dir(FIXTURE_DIR).unwrap();
+    folders.map(move |folder| folder.unwrap().path().join(name)).filter(|path| path.exists())
+}
+
 /// A release with the contents of its `objects.toml`.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +40,10 @@ impl Release {
         let file = format!("{FIXTURE_DIR}/{name}/objects.toml");
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
         Self { name: name.to_owned(), ..toml::from_str(&text).unwrap() }
+    }
+
+    pub(crate) fn is_0_6(&self) -> bool {
+        self.name == "fcd09af1"
     }
 
     pub(crate) fn fixture(&self, file: &str) -> PathBuf {

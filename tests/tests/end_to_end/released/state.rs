@@ -6,15 +6,14 @@ use redb::{
 };
 
 use super::hosts::{Host, HostPair, Objects, retry};
+use super::release::fixtures_named;
 use super::*;
 
-/// The folder with the archive of the files that no release has yet.
-const UNRELEASED: &str = "unreleased";
 /// The tables that keep rows when no object is left: the format number, and addresses in
 /// quarantine.
 const NEVER_EMPTY_TABLES: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
-/// This file is removed with the last port of kind `device`.
-const ISOLATION_SCRIPT: &str = "isolated-by-name";
+/// These files are removed with the last port of kind `device`, and with the last routed site.
+const BOOT_SCRIPTS: [&str; 2] = ["isolated-by-name", "unreachable-routes"];
 
 test_each_release! {
     a_standalone_host_keeps_its_objects_and_can_remove_them,
@@ -37,8 +36,10 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
     // Leftover rows would show that the current binary does not know one of the released database
     // tables.
     let new_contents = Contents::of(&pair.state_dir());
-    assert!(!new_contents.files.contains(ISOLATION_SCRIPT));
-    old_contents.files.remove(ISOLATION_SCRIPT);
+    for script in BOOT_SCRIPTS {
+        assert!(!new_contents.files.contains(script), "{script} remains");
+        old_contents.files.remove(script);
+    }
     new_contents.assert_nothing_renamed(&old_contents);
     for (table, rows) in &old_contents.tables {
         assert!(*rows > 0, "the fixture has no row in {table}");
@@ -147,27 +148,31 @@ fn networks_that_0_2_left_on_the_shared_link_are_closed_until_the_user_opens_the
 fn an_archive_has_each_state_file() {
     let archived = archived_names();
     let missing = base::state_files::NAMES.iter().filter(|name| !archived.contains(**name));
-    assert_eq!(Vec::from_iter(missing), [&""; 0], "add them to tests/released/{UNRELEASED}");
+    assert_eq!(Vec::from_iter(missing), [&""; 0], "add them to tests/released/unreleased/samples");
 }
 
 #[test]
-fn the_files_of_no_release_are_read_too() {
-    let release = Release::load("fcd09af1");
+fn the_files_of_no_archive_are_read_too() {
+    let release = Release::load("c7ca9f23");
     let pair = HostPair::new(&release);
     unpack(&release, "standalone", &pair);
-    let samples = release.fixture("..").join(UNRELEASED);
-    stdout_of(Command::new("cp").arg("-rT").arg(samples).arg(pair.state_dir()));
+    for samples in fixtures_named("samples") {
+        stdout_of(Command::new("cp").arg("-rT").arg(samples).arg(pair.state_dir()));
+    }
     start(&release, "standalone", &pair).stop();
     assert!(!pair.first_log().contains("cannot read"), "{}", pair.first_log());
 }
 
-/// The files and tables in the newest release's archives, and the samples of later ones.
+/// The files and tables in the samples, and in the archives of the releases since 0.6.0.
 fn archived_names() -> Names {
-    let release = Release::load("fcd09af1");
-    let mut names = Contents::of(&release.fixture("..").join(UNRELEASED)).files;
-    for name in ["standalone", "manager", "host-a", "host-b", "host-c"] {
+    let mut names: Names =
+        fixtures_named("samples").flat_map(|samples| Contents::of(&samples).files).collect();
+    let archives = fixtures_named("machines.txt").flat_map(|script| {
+        ["standalone", "manager", "host-a", "host-b", "host-c"]
+            .map(|name| script.with_file_name(format!("{name}.tar.gz")))
+    });
+    for archive in archives {
         let directory = tempfile::tempdir().unwrap();
-        let archive = release.fixture(&format!("{name}.tar.gz"));
         stdout_of(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory.path()));
         // A machine's databases were open, so they cannot be read without a repair.
         if let Ok(files) = fs::read_dir(directory.path().join("var/lib/heddle")) {
