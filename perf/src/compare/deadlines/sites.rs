@@ -14,10 +14,6 @@ use crate::lab::switch::Switch;
 pub(super) const SAME_ADDRESS: [Ipv4Addr; 2] = [FIRST_ADDRESS; 2];
 pub(super) const OTHER_ADDRESS: [Ipv4Addr; 2] = [Ipv4Addr::new(198, 51, 100, 102), FIRST_ADDRESS];
 
-/// The default keepalive interval of 25 s, and the 10 s that a link may take after the office's
-/// next packet.
-pub(super) const REMAPPING_TARGET_MS: u32 = 25_000 + 10_000;
-
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 101);
 const FIRST_PORT: u16 = 20_000;
 const CHANGES: u16 = 6;
