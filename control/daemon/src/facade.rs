@@ -178,10 +178,13 @@ impl Daemon {
         self.state_transfer().roll_back()
     }
 
-    /// Completes a hot restart after the old process has exited: acquires its exclusive resources
-    /// and removes stale devices. Every step is attempted, and the first failure is returned.
+    /// Completes a hot restart after the old process has exited: acquires its exclusive resources,
+    /// removes stale devices, and ends the pause of its notices. Every step is attempted, and the
+    /// first failure is returned.
     pub fn complete_hot_restart(&mut self) -> Result<(), Error> {
-        self.state_transfer().finish_takeover()
+        let takeover = self.state_transfer().finish_takeover();
+        let notices = self.maintain_lans().map_err(Error::Switch);
+        takeover.and(notices)
     }
 
     pub(crate) fn state_transfer(&mut self) -> StateTransfer<'_> {

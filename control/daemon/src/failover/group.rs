@@ -69,6 +69,13 @@ impl Group {
         let pause = now - std::mem::replace(&mut self.last_expiry, now);
         let stall = if pause > CLAIM_LIFETIME / 2 { pause } else { Duration::ZERO };
         self.heard.values_mut().for_each(|(_, expiry)| *expiry += stall);
+        // A holder may have died in the hot restart that it announced. Once this host holds the VIPs
+        // too, it must not pass packets there until the end of that pause.
+        for (notice, expiry) in self.heard.values_mut() {
+            if notice.offer.holds && self.own.offer.holds {
+                *expiry = (*expiry).min(now + CLAIM_LIFETIME);
+            }
+        }
         self.heard.retain(|_, (_, expiry)| has_link && now < *expiry);
         if !has_link {
             self.election = Election::new(HostId(self.own.host), true, now);
@@ -157,5 +164,34 @@ impl Group {
         } else {
             Some("the holder has other healthy backends")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use model::LanState;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_holders_pause_ends_when_this_host_holds_the_vips() {
+        let start = Instant::now();
+        let succession = Succession::new(&LanState::default(), "web", start);
+        let mut group = Group::new(Election::new(HostId(0), true, start), succession, start);
+        let offer = Offer { holds: true, ..Offer::default() };
+        let notice = FailoverNotice { host: 1, offer, ..FailoverNotice::default() };
+        assert!(group.hear(&FailoverNotice { lifetime: PAUSE_LIFETIME, ..notice }, start));
+        let mut heard_after = |holds: bool, tenths: Range<u32>| {
+            group.own.offer.holds = holds;
+            for tenth in tenths {
+                group.expire(true, start + Duration::from_millis(100) * tenth);
+            }
+            group.others().count()
+        };
+        assert_eq!(heard_after(false, 0..50), 1);
+        assert_eq!(heard_after(true, 50..60), 1);
+        assert_eq!(heard_after(true, 60..70), 0);
     }
 }
