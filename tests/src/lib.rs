@@ -42,6 +42,7 @@ mod tagger;
 mod tcp;
 mod testbed;
 mod threads;
+mod upgrade_scripts;
 pub mod virtio;
 
 use std::fmt::Debug;
@@ -82,6 +83,7 @@ pub use testbed::{
     overlay_pair, published_service, underlay_modes,
 };
 pub use threads::{Repeater, concurrently};
+pub use upgrade_scripts::{binary_with_takeover_hook, fake_binary};
 
 /// The name of the device in every container.
 pub const DEVICE: &str = "eth0";

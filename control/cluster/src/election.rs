@@ -16,8 +16,8 @@ const CLAIM_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a claim holds. It outlasts a restart of one second, and leaves time for the longest
 /// [`Fitness::delay`] and the probes within three.
 pub const CLAIM_LIFETIME: Duration = Duration::from_millis(1_700);
-/// The same before a hot restart, during which a host may send nothing.
-pub const PAUSE_LIFETIME: Duration = Duration::from_secs(30);
+/// The limit for the lifetime that another host states in a claim.
+pub const MAX_CLAIM_LIFETIME: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The probes before a takeover. An address that the cluster has not held gets twice as many.
 const PROBE_COUNT: u8 = 3;
@@ -395,7 +395,7 @@ impl Election {
             self.pending_stage = Some(Stage::Resigned);
         }
         self.stand_by(now);
-        let vacant_at = now + holder.lifetime.min(PAUSE_LIFETIME);
+        let vacant_at = now + holder.lifetime.min(MAX_CLAIM_LIFETIME);
         self.state = State::Standby { vacant_at };
         (self.holder, self.owner, self.is_in_service) = (Some((holder, vacant_at)), None, true);
     }

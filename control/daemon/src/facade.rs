@@ -169,7 +169,6 @@ impl Daemon {
         sa_batches: &mut UnboundedReceiver<Batch>,
         files: &mut FdList,
     ) -> Result<(HandoffState, Vec<SaEnd>), hot_restart::Error> {
-        self.announce_hot_restart();
         self.state_transfer().export(sa_batches, files)
     }
 
@@ -179,12 +178,12 @@ impl Daemon {
     }
 
     /// Completes a hot restart after the old process has exited: acquires its exclusive resources,
-    /// removes stale devices, and ends the pause of its notices. Every step is attempted, and the
+    /// removes stale devices, and begins the elections for VIPs. Every step is attempted, and the
     /// first failure is returned.
     pub fn complete_hot_restart(&mut self) -> Result<(), Error> {
         let takeover = self.state_transfer().finish_takeover();
-        let notices = self.maintain_lans().map_err(Error::Switch);
-        takeover.and(notices)
+        let elections = self.begin_elections().map_err(Error::Switch);
+        takeover.and(elections)
     }
 
     pub(crate) fn state_transfer(&mut self) -> StateTransfer<'_> {

@@ -57,6 +57,7 @@ impl Daemon {
         let sa_ends = daemon.state_transfer().import_sas(&sas)?;
         daemon.local.switch.import_liveness(&liveness);
         daemon.open_gate()?;
+        daemon.prepare_notices();
         Ok((daemon, sa_ends))
     }
 

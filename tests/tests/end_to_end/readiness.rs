@@ -209,19 +209,6 @@ fn stall_next_upgrade(config: PathBuf, log: PathBuf) -> thread::JoinHandle<()> {
     })
 }
 
-/// Writes a script that sends the first message of a hot restart with the fields of `hello`, and
-/// exits after `delay`.
-fn fake_binary(directory: &Path, mut hello: Value, delay: Duration) -> String {
-    hello["pid"] = json!("PID");
-    let message = json!({ "here": hello }).to_string();
-    // Padding gives the message the same length with every process ID.
-    let format = message.replace("\"PID\"", "%10d");
-    let length = format.len() - "%10d".len() + 10;
-    let header = format!("\\{length:03o}{}", "\\000".repeat(15));
-    let script = format!("printf '{header}{format}' $$ >&0\nexec sleep {}", delay.as_secs());
-    write_script(&directory.join("fake"), &script).display().to_string()
-}
-
 /// Opens the memfd of a process's NAT table.
 fn nat_table(pid: u32) -> fs::File {
     let is_table = |path: &PathBuf| {

@@ -107,16 +107,9 @@ fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     stop_without_loss(flow);
 }
 
-/// Writes a script that runs heddle and kills it as soon as it has taken over. The script raises
-/// its priority, so that the kill falls within the 100 ms rollback window even on a busy machine.
+/// Writes a script that runs heddle and kills it as soon as it has taken over.
 fn crashing_binary(directory: &Path) -> String {
-    let (fifo, heddle) = (directory.join("log"), heddle());
-    let (fifo, heddle) = (fifo.display(), heddle.display());
-    let text = format!(
-        "renice -n -20 $$ >/dev/null\nmkfifo '{fifo}'\n(grep -q 'taken over' '{fifo}'; kill -9 $$) &\n\
-         exec '{heddle}' \"$@\" >'{fifo}' 2>&1"
-    );
-    write_script(&directory.join("crashes"), &text).display().to_string()
+    binary_with_takeover_hook(directory, "kill -9 $$")
 }
 
 /// The new process receives the SAs before it fails, and encrypts packets with them before it is

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cluster::HostId;
-use cluster::election::{CLAIM_LIFETIME, Claim, Election, Fitness, Health, PAUSE_LIFETIME, Stage};
+use cluster::election::{
+    CLAIM_LIFETIME, Claim, Election, Fitness, Health, MAX_CLAIM_LIFETIME, Stage,
+};
 use protocols::guest::notice::{FailoverNotice, Offer};
 
 use super::handover::Succession;
@@ -69,13 +71,6 @@ impl Group {
         let pause = now - std::mem::replace(&mut self.last_expiry, now);
         let stall = if pause > CLAIM_LIFETIME / 2 { pause } else { Duration::ZERO };
         self.heard.values_mut().for_each(|(_, expiry)| *expiry += stall);
-        // A holder may have died in the hot restart that it announced. Once this host holds the VIPs
-        // too, it must not pass packets there until the end of that pause.
-        for (notice, expiry) in self.heard.values_mut() {
-            if notice.offer.holds && self.own.offer.holds {
-                *expiry = (*expiry).min(now + CLAIM_LIFETIME);
-            }
-        }
         self.heard.retain(|_, (_, expiry)| has_link && now < *expiry);
         if !has_link {
             self.election = Election::new(HostId(self.own.host), true, now);
@@ -114,7 +109,7 @@ impl Group {
         self.shared_address = shared.or(self.shared_address);
         let place = if has_same_key { self.place_of(notice.host) } else { notice.place };
         let notice = &FailoverNotice { place, ..notice.clone() };
-        let lifetime = notice.lifetime.min(PAUSE_LIFETIME);
+        let lifetime = notice.lifetime.min(MAX_CLAIM_LIFETIME);
         let old = self.heard.insert(notice.host, (notice.clone(), now + lifetime)).map(|it| it.0);
         let stage = match notice.offer.holds {
             true => Some(Stage::Holding),
@@ -164,34 +159,5 @@ impl Group {
         } else {
             Some("the holder has other healthy backends")
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::ops::Range;
-
-    use model::LanState;
-
-    use super::*;
-
-    #[test]
-    fn a_silent_holders_pause_ends_when_this_host_holds_the_vips() {
-        let start = Instant::now();
-        let succession = Succession::new(&LanState::default(), "web", start);
-        let mut group = Group::new(Election::new(HostId(0), true, start), succession, start);
-        let offer = Offer { holds: true, ..Offer::default() };
-        let notice = FailoverNotice { host: 1, offer, ..FailoverNotice::default() };
-        assert!(group.hear(&FailoverNotice { lifetime: PAUSE_LIFETIME, ..notice }, start));
-        let mut heard_after = |holds: bool, tenths: Range<u32>| {
-            group.own.offer.holds = holds;
-            for tenth in tenths {
-                group.expire(true, start + Duration::from_millis(100) * tenth);
-            }
-            group.others().count()
-        };
-        assert_eq!(heard_after(false, 0..50), 1);
-        assert_eq!(heard_after(true, 50..60), 1);
-        assert_eq!(heard_after(true, 60..70), 0);
     }
 }

@@ -15,11 +15,11 @@ use std::time::Instant;
 use base::hash::fnv1a;
 use base::state_files::LANS;
 use cluster::HostId;
-use cluster::election::{CLAIM_LIFETIME, Election, PAUSE_LIFETIME};
+use cluster::election::{CLAIM_LIFETIME, Election};
 use config::service;
 use dataplane::ids::PortId;
-use model::LanState;
 use model::objects::{Model, Network, Service};
+use model::{Handover, LanState};
 use protocols::guest::Event;
 use protocols::guest::notice::{FailoverNotice, MAX_FAILOVER_ADDRESSES, Notice, Offer};
 use switch::SwitchError;
@@ -66,11 +66,40 @@ impl Daemon {
     /// Takes and gives up VIPs, and maintains the services on LANs. It fails when a worker is gone or
     /// stuck.
     pub fn maintain_lans(&mut self) -> Result<(), SwitchError> {
-        let model = self.local.model().clone();
         let now = Instant::now();
-        if model.failover_services().any(|service| service.keepalived_instance().is_some()) {
+        if self.local.model().failover_services().any(|it| it.keepalived_instance().is_some()) {
             self.failover.keepalived.poll(now);
         }
+        let had_groups = !self.failover.groups.is_empty();
+        let (held_services, handovers) = self.poll_groups(now);
+        self.failover.stored.clear();
+        self.local.switch.maintain_lans(held_services, handovers)?;
+        // After the announcements, so that the old holder yields once the LAN knows the new one.
+        if self.has_failover() || had_groups {
+            self.send_notices(|group| group.poll_notice(now));
+        }
+        Ok(())
+    }
+
+    /// Queues the notices of a hot restart's new process, and modifies nothing shared. The host stack
+    /// repeats them from the switchover on, so they stop only if neither process forwards.
+    pub(crate) fn prepare_notices(&mut self) {
+        self.poll_groups(Instant::now());
+        self.send_notices(|_| true);
+        // The elections begin when this process can hear the other hosts.
+        self.failover.groups.clear();
+    }
+
+    /// Begins the elections after a hot restart, and replaces all prepared notices.
+    pub(crate) fn begin_elections(&mut self) -> Result<(), SwitchError> {
+        self.maintain_lans()?;
+        self.send_notices(|_| false);
+        Ok(())
+    }
+
+    /// Advances every group. Returns the services whose VIPs this host holds, and their handovers.
+    fn poll_groups(&mut self, now: Instant) -> (BTreeSet<String>, BTreeMap<String, Handover>) {
+        let model = self.local.model().clone();
         let old_groups = std::mem::take(&mut self.failover.groups);
         let (mut held_services, mut handovers) = (BTreeSet::new(), BTreeMap::new());
         for (key, (network, services)) in groups_of(&model) {
@@ -93,13 +122,7 @@ impl Daemon {
             held_services.extend(names.filter(|_| group.own.offer.holds));
             self.failover.groups.insert(key, group);
         }
-        self.failover.stored.clear();
-        self.local.switch.maintain_lans(held_services, handovers)?;
-        // After the announcements, so that the old holder yields once the LAN knows the new one.
-        if self.has_failover() || !old_groups.is_empty() {
-            self.send_notices(|group| group.poll_notice(now));
-        }
-        Ok(())
+        (held_services, handovers)
     }
 
     fn new_group(&self, host: u64, services: &Services<'_>, now: Instant) -> Group {
@@ -151,14 +174,6 @@ impl Daemon {
                 self.local.switch.announce_vips_again(&network.spec.name);
             }
         }
-    }
-
-    /// Tells the other hosts that this one's notices may pause for a hot restart.
-    pub(crate) fn announce_hot_restart(&mut self) {
-        self.send_notices(|group| {
-            group.own.lifetime = PAUSE_LIFETIME;
-            true
-        });
     }
 
     /// Tells the other hosts that this one serves no VIP from now on.

@@ -218,7 +218,7 @@ fn status_names_a_dropped_fifo_and_an_instance_that_keepalived_lacks() {
 
 #[test]
 fn the_first_live_member_of_a_cluster_holds_the_vips() {
-    let mut pair = Pair::start("failover_hosts = [\"lb-a\", \"lb-b\"]");
+    let mut pair = Pair::start(HOSTS);
     assert_contains(&pair.balancers[1].client.run("status"), "is no member of a cluster");
     pair.form_cluster();
     pair.wait_for_holder(Some(0));
@@ -251,7 +251,7 @@ test_cases! {
 fn assert_returns_without_harm(uses_keepalived: bool) {
     let failover = match uses_keepalived {
         true => "keepalived = \"web\"",
-        false => "failover_hosts = [\"lb-a\", \"lb-b\"]",
+        false => HOSTS,
     };
     let pair = Pair::start(&format!("{failover}\n{FAST_CHECK}"));
     let hosts = (0..2).filter(|_| uses_keepalived);
@@ -296,7 +296,7 @@ fn assert_returns_without_harm(uses_keepalived: bool) {
 
 #[test]
 fn a_host_without_a_daemon_answers_no_arp_for_a_vip() {
-    let mut pair = Pair::start("failover_hosts = [\"lb-a\", \"lb-b\"]");
+    let mut pair = Pair::start(HOSTS);
     pair.form_cluster();
     pair.wait_for_holder(Some(0));
     let mut streams = vips().map(|vip| connect_to(&pair.lan.near, vip, 0));
@@ -312,7 +312,6 @@ fn a_host_without_a_daemon_answers_no_arp_for_a_vip() {
 
 #[test]
 fn the_backends_default_route_moves_with_the_vip_of_the_other_card() {
-    const HOSTS: &str = "failover_hosts = [\"lb-a\", \"lb-b\"]";
     let (testbed, lan) = lan();
     let inner = testbed.add_namespace("inner");
     inner.sh("ip link set lo up; ip link add back up address 02:00:00:00:51:01 type bridge

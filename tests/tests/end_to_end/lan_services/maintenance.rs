@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::failover::Pair;
 use super::*;
 
-const HOSTS: &str = "failover_hosts = [\"lb-a\", \"lb-b\"]";
 const KEEPALIVED: &str = "keepalived = \"web\"";
 
 fn open_streams(client: &Container, count: usize) -> Vec<TcpStream> {

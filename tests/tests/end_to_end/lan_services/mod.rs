@@ -9,6 +9,7 @@ mod floods;
 mod layouts;
 mod maintenance;
 mod routed;
+mod upgrades;
 
 use perf::lab::balanced_lan::{self, BalancedLan, Site};
 use tests::balancing::*;
@@ -17,6 +18,7 @@ use tests::prelude::*;
 const GATEWAY: u8 = 2;
 const PARENT: &str = "parent = \"eth0\"";
 const LAN_PORT: &str = "[[port]]\nname = \"card\"\nnetwork = \"lan\"\nkind = \"device\"\ndevice = \"eth0\"\nlan = true";
+const HOSTS: &str = "failover_hosts = [\"lb-a\", \"lb-b\"]";
 const FAST_CHECK: &str =
     "health = { check = \"tcp\", interval = \"1s\", timeout = \"1s\", rise = 1, fall = 3 }";
 
@@ -58,7 +60,12 @@ impl Balancer {
     }
 
     fn upgrade(&mut self, testbed: &Testbed<()>) {
-        let pid = self.client.run_json("upgrade --json")["pid"].as_u64().unwrap();
+        self.upgrade_to(testbed, &heddle().display().to_string());
+    }
+
+    fn upgrade_to(&mut self, testbed: &Testbed<()>, binary: &str) {
+        let report = self.client.run_json(&["upgrade", "--json", "--binary", binary]);
+        let pid = report["pid"].as_u64().unwrap();
         self.switch.as_mut().unwrap().follow(testbed.lab(), pid.try_into().unwrap()).unwrap();
     }
 
