@@ -65,6 +65,9 @@ impl Observer {
         );
         violations.extend(self.check_requests(Row::of(event, duration), &timeline));
         violations.extend(self.check_forbidden());
+        if !violations.is_empty() {
+            violations.push(site.drops());
+        }
         violations.iter().for_each(|text| println!("    {text}"));
         self.violations.extend(violations.iter().map(|text| format!("{event:?}: {text}")));
         silent.is_empty()
@@ -156,9 +159,7 @@ fn describe(requests: &[Arc<Request>], timeline: &Timeline) -> Option<String> {
     };
     let first = seconds(requests.first()?.started);
     let last = seconds(requests.last()?.started);
-    let outcome =
-        |request: &Arc<Request>| request.error().map_or("lost".into(), io::Error::to_string);
-    let outcomes = BTreeSet::from_iter(requests.iter().map(outcome));
+    let outcomes = BTreeSet::from_iter(requests.iter().map(|request| request.failure()));
     Some(format!(
         "{} requests from {first:.2} to {last:.2} s, ready at {:.2} s: {outcomes:?}",
         requests.len(),

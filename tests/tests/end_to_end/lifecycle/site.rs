@@ -193,6 +193,18 @@ impl Site {
         hosts.map(log).collect()
     }
 
+    /// The drop counters of all hosts, which name the cause of a lost packet.
+    pub(super) fn drops(&self) -> String {
+        let of = |daemon: &Daemon| {
+            Vec::from_iter(daemon.client.drop_counts().into_iter().filter(|(_, count)| *count > 0))
+        };
+        format!(
+            "drops of the host: {:?}, of the peer: {:?}",
+            of(&self.host),
+            self.peer.as_ref().map(of)
+        )
+    }
+
     fn add_namespaces(&mut self) {
         let mut names = vec!["outside", "host"];
         names.extend(LOCAL_ENDPOINTS.map(|(name, ..)| name));

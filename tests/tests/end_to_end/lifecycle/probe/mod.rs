@@ -5,7 +5,7 @@ mod client;
 mod server;
 
 use std::fmt;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, OnceLock};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -51,6 +51,7 @@ pub(super) enum Kind {
 pub(super) struct Request {
     pub(super) started: Instant,
     sequence: u64,
+    has_arrived: AtomicBool,
     /// Empty while there is no reply. An error is a reset, a refusal or a wrong reply.
     outcome: OnceLock<io::Result<()>>,
 }
@@ -127,10 +128,18 @@ impl Probe {
 
     fn start_request(&self) -> Arc<Request> {
         let sequence = self.sent.fetch_add(1, Ordering::SeqCst);
-        let request = Request { started: Instant::now(), sequence, outcome: OnceLock::new() };
-        let request = Arc::new(request);
+        let (has_arrived, outcome) = Default::default();
+        let request = Arc::new(Request { started: Instant::now(), sequence, has_arrived, outcome });
         self.requests.lock().unwrap().push(Arc::clone(&request));
         request
+    }
+
+    fn record_arrival(&self, sequence: u64) {
+        self.arrived.fetch_max(sequence + 1, Ordering::SeqCst);
+        let requests = self.requests.lock().unwrap();
+        if let Some(request) = requests.iter().rfind(|request| request.sequence == sequence) {
+            request.has_arrived.store(true, Ordering::SeqCst);
+        }
     }
 }
 
@@ -157,6 +166,12 @@ impl Request {
 
     pub(super) fn error(&self) -> Option<&io::Error> {
         self.outcome.get()?.as_ref().err()
+    }
+
+    /// What has happened to a request without a reply.
+    pub(super) fn failure(&self) -> String {
+        let lost = if self.has_arrived.load(Ordering::SeqCst) { "reply" } else { "request" };
+        self.error().map_or(format!("{lost} lost"), io::Error::to_string)
     }
 
     fn finish(&self, outcome: io::Result<()>) {

@@ -53,7 +53,7 @@ impl Server {
 
     fn reply_to(&self, request: Message) -> Message {
         let probe = &self.probes[usize::try_from(request.probe).unwrap()];
-        probe.arrived.fetch_max(request.sequence + 1, Ordering::SeqCst);
+        probe.record_arrival(request.sequence);
         Message { server: self.number, ..request }
     }
 }
