@@ -150,15 +150,15 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     }
 
     /// Pauses the worker: it stops receiving, but still processes buffered packets, packets from
-    /// other workers, and commands. Returns true if it processed any packets since the last call;
-    /// some may then have been handed to other workers.
+    /// other workers, and commands. Returns true if it was running or has processed packets since
+    /// the last call; it may then have handed some to workers that were paused before it.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
-            let old_state = worker.pause_state;
+            let was_running = worker.pause_state == PauseState::Running;
             worker.drain_pending();
             let drained_state =
                 std::mem::replace(&mut worker.pause_state, PauseState::Finishing(false));
-            [old_state, drained_state].contains(&PauseState::Finishing(true))
+            was_running || drained_state == PauseState::Finishing(true)
         })
     }
 

@@ -71,6 +71,13 @@ fn handed_off_packets_are_traced_at_egress() {
     assert_eq!(check_handoff(CrossConnect::default(), second_pipeline), Some(ROUNDS.into()));
 }
 
+/// It may have handed its last packet to a worker that was paused just before.
+#[test]
+fn pausing_a_running_worker_asks_for_another_round() {
+    let worker = start_worker(pool());
+    assert_eq!([(); 2].map(|()| worker.rest().unwrap()), [true, false]);
+}
+
 /// A port that holds frames, and whose `close` blocks until it is signalled.
 struct SlowClosingPort {
     frames: Vec<Frame>,

@@ -106,7 +106,7 @@ impl Workers {
         self.handles.iter().filter_map(|worker| duplicate(worker).ok()?.ok()).flatten().collect()
     }
 
-    /// Pauses the workers and drains the rings between them, which takes one or two rounds.
+    /// Pauses the workers and drains the rings between them, which takes two or three rounds.
     pub(super) fn drain(&self) -> Result<(), WorkerError> {
         for _ in 0..MAX_DRAIN_ROUNDS {
             let mut has_pending = false;
