@@ -105,11 +105,14 @@ fn rules_and_the_isolation_of_a_device_hold_and_doctor_names_what_is_missing() {
     const PING: &str = "ip netns exec guest ping -c 1 -W 1";
     let testbed = Testbed::empty();
     let host = Host::start(&add_router(&testbed), 11);
+    // The guest's link-local address follows from its MAC address. Anti-spoofing would drop the
+    // answers of any other to the host's neighbour probes, and `doctor` would report them.
     host.run(
         "heddle network create web --subnet 10.9.0.0/24 && ip netns add guest && ip netns add db && \
          ip link add vm0 up type veth peer name eth0 address 02:00:00:00:00:67 netns guest && \
-         ip address add fe80::1/64 dev vm0 nodad && ip -n guest link set eth0 up && \
-         ip -n guest address add fe80::2/64 dev eth0 nodad && \
+         ip address add fe80::1/64 dev vm0 nodad && \
+         ip -n guest address add fe80::ff:fe00:67/64 dev eth0 nodad && \
+         ip -n guest link set eth0 up && \
          ip -n guest address add 10.9.0.67/24 dev eth0",
     );
     host.retry(&format!("{PING} fe80::1%eth0"));
